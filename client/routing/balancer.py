@@ -22,10 +22,13 @@ MAX_CATCH_UP_READS = 128.0
 #: Consecutive reads sent to one replica before the balancer chooses again.
 MAX_CONSECUTIVE_READS = 32
 #: A replica is slow if its reads take this much longer than those of the fastest replica. If they take N times
-#: this much longer, the replica gets 1/N of its share.
+#: this much longer, the replica gets 1/N of its share. This covers distances far too small to make it late.
 SLOW_MARGIN_SECONDS = 0.004
 #: The rate at which even a busy node reads and sends a large response.
 MIN_BYTES_PER_SECOND = 2 << 20
+
+#: See `ReplicaTable.leadership`.
+Leadership = tuple[int, str] | None
 
 
 @dataclass(slots=True)
@@ -35,6 +38,8 @@ class Replica:
     Attributes:
         last_error: Why the last attempt to reach the replica failed.
         suspect: True if the replica is connected but seems unresponsive.
+        is_late: True if the replica answers much later than the best replica. See `lateness.py`.
+        response_count: Counts the responses on the session stream, and the node's reports that it is working.
         in_flight: The number of requests that await a response.
         applied_tid: The latest tid seen on the replica's stream.
         latency: The smoothed read latency, in seconds.
@@ -79,6 +84,8 @@ class Replica:
     can_relay: bool = False
     relay: str = ""
     relay_error: str = ""
+    is_late: bool = False
+    response_count: int = 0
 
     def accepts(self, blobs: Iterable[CarriedBlob]) -> bool:
         """Return whether a vote or commit may carry `blobs` to this replica."""
@@ -105,6 +112,10 @@ class ReplicaTable:
     voters: frozenset[int] = frozenset()
     #: The members' advertised addresses, by node id.
     members: dict[int, str] = field(default_factory=dict)
+    #: Reports that a call on a direct stream has timed out. Any thread may call it.
+    report_timeout: Callable[[Replica], object] = id
+    #: Set when a read avoids a late replica, so that the replica is checked again.
+    has_avoided_late: bool = False
     _step_down_term: int = -1  # the latest term whose leader has reported that it stepped down
     _max_virtual_reads: float = 0.0  # the highest `virtual_reads` at which a replica was chosen
     _slow_latency: float = math.inf  # a replica with a higher latency is slow
@@ -148,6 +159,15 @@ class ReplicaTable:
                 lost = lost or replica
         return lost or self.replicas.get(self.leader_address)
 
+    def leadership(self) -> Leadership:
+        """Return the term and the leader's address, or None if no leader is connected.
+
+        A new value ends every backoff that waits for an election. The term alone would not do, because the client
+        may learn of a term before it learns who has won.
+        """
+        leader = self.leader()
+        return (self.term, leader.address) if leader is not None and leader.connected else None
+
     def connected(self) -> list[Replica]:
         return [replica for replica in tuple(self.replicas.values()) if replica.connected]
 
@@ -188,7 +208,7 @@ class ReplicaTable:
 
         In order of priority, prefer replicas that are responsive, have applied `at_least`, are in the client's
         zone and not relayed, have few requests in flight, and have received the least of their share. A
-        slow replica gets a smaller share.
+        slow replica gets a smaller share, and a late replica is chosen only if it has no substitute.
 
         `leader_first` prefers the leader. `leader_last` avoids it, because every commit needs the leader but only
         some of the followers.
@@ -215,6 +235,13 @@ class ReplicaTable:
                 best, best_rank = replica, rank
             if replica.latency < fastest:
                 fastest = replica.latency
+        if best is not None and best.is_late and not (leader_first and best.node_id == leader):
+            replicas = tuple(self.replicas.values())
+            unfit = {each.address for each in replicas if not _can_substitute(each, best, at_least, exclude)}
+            sticky, substitute = self._sticky, self.choose_reader(at_least, unfit, leader_last=leader_last)
+            self._sticky, self.has_avoided_late = (None, 0) if exclude else sticky, True
+            if substitute is not None:
+                return substitute
         if best is not None:
             # Limit the catch-up of a replica that was down or lagging.
             if best.virtual_reads < self._max_virtual_reads - MAX_CATCH_UP_READS:
@@ -228,6 +255,12 @@ class ReplicaTable:
             self._sticky = None, 0
         return best
 
+    def has_substitute(self, replica: Replica, at_least: bytes, exclude: Container[str]) -> bool:
+        """Return whether `replica` is late, and its reads should go to a replica outside `exclude` instead."""
+        return replica.is_late and any(
+            _can_substitute(each, replica, at_least, exclude) for each in self.connected()
+        )
+
     def choose_sticky_reader(self, at_least: bytes) -> Replica | None:
         """Choose a replica as `choose_reader` does, but keep the same replica for several consecutive reads.
 
@@ -238,7 +271,7 @@ class ReplicaTable:
             left > 0
             and latest is not None
             and latest.connected
-            and not latest.suspect
+            and not (latest.suspect or latest.is_late)
             and latest.applied_tid >= at_least
             and latest.in_flight < LOAD_BUCKET_SIZE
             and latest.latency <= self._slow_latency
@@ -250,7 +283,7 @@ class ReplicaTable:
         if best is not None:
             # Do not stick to a replica that only substitutes for lagging replicas, so that they get reads as soon
             # as they catch up.
-            least = min((replica.virtual_reads for replica in self.connected()), default=0.0)
+            least = min((each.virtual_reads for each in self.connected() if not each.is_late), default=0.0)
             self._sticky = best, MAX_CONSECUTIVE_READS if best.virtual_reads < least + MAX_CONSECUTIVE_READS else 0
         return best
 
@@ -261,3 +294,10 @@ class ReplicaTable:
         """
         delay = 8 * replica.latency
         return (0.1 if delay < 0.1 else min(delay, 1.0)) + size / MIN_BYTES_PER_SECOND
+
+
+def _can_substitute(replica: Replica, late: Replica, at_least: bytes, exclude: Container[str]) -> bool:
+    """Return whether `replica` may take over reads from `late`. Its zone is no obstacle, but a weight of 0 is."""
+    if replica is late or replica.address in exclude or replica.applied_tid < at_least <= late.applied_tid:
+        return False
+    return replica.weight > 0 and not (replica.is_late or replica.suspect)

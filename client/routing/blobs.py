@@ -12,7 +12,7 @@ from raftstorage.client.errors import BlobDamaged
 from raftstorage.proto import BLOB_CHUNK_BYTES, LARGE_CHUNK_BYTES
 from raftstorage.proto import storage_pb2 as pb
 
-from .balancer import Replica
+from .balancer import Leadership, Replica
 from .retry import (
     LEADER_RETRY_REASONS,
     OVERLOAD_REASONS,
@@ -97,17 +97,17 @@ class Upload:
         """
         table = self._table
         tried: set[str] = set()
-        tried_in_term = table.term
+        leadership = table.leadership()  # when the latest replica was chosen
         last = pb.Failure()
         pause = 0.0
         target: Replica | None = None
         while True:
-            yield from self._pause(pause, target)
+            yield from self._pause(pause, target, leadership)
             if self._clock() >= self._deadline:
                 raise leader_timeout_error(last, "an upload", table)
-            if tried_in_term != table.term:
+            if self._has_new_leader(leadership):
                 tried.clear()
-                tried_in_term = table.term
+            leadership = table.leadership()
             target = choose_leader(table, tried)
             if target is None:
                 tried.clear()
@@ -117,7 +117,7 @@ class Upload:
             self._attempt += 1
             if self._attempt > 1:
                 self._context.count_retry("upload")
-            response = yield from self._send_to(target)
+            response = yield from self._send_to(target, leadership)
             if response is None:
                 pause = self._backoff.next(self._random)
                 continue
@@ -135,16 +135,24 @@ class Upload:
             if last.reason != pb.NOT_LEADER:
                 tried.discard(target.address)
 
-    def _pause(self, seconds: float, old_leader: Replica | None) -> Generator[Step, FlowInput, None]:
-        """Pause for `seconds`, or until a replica other than `old_leader` becomes the leader."""
+    def _has_new_leader(self, known: Leadership) -> bool:
+        return self._table.leadership() not in (None, known)
+
+    def _pause(
+        self, seconds: float, target: Replica | None, known: Leadership
+    ) -> Generator[Step, FlowInput, None]:
+        """Pause for `seconds`, or until there is a new leader, or a leader other than `target`."""
         until = min(self._deadline, self._clock() + seconds)
         while (left := until - self._clock()) > 0:
             leader = self._table.leader()
-            if old_leader is not None and leader is not None and leader is not old_leader and leader.connected:
+            is_misdirected = (
+                target is not None and leader is not None and leader is not target and leader.connected
+            )
+            if is_misdirected or self._has_new_leader(known):
                 return
             yield Step(None, left)
 
-    def _send_to(self, target: Replica) -> Generator[Step, FlowInput, pb.Event | None]:
+    def _send_to(self, target: Replica, known: Leadership) -> Generator[Step, FlowInput, pb.Event | None]:
         """Send the remaining bytes to one replica.
 
         Returns its last response or a failure, or None if the caller should retry.
@@ -178,7 +186,7 @@ class Upload:
                     return None  # a chunk was lost, so the replica ignored the later chunks
                 if acknowledged > (self._clock() - begun) * MIN_LARGE_CHUNK_BYTES_PER_SECOND:
                     chunk_bytes = target.chunk_bytes = min(target.max_chunk_bytes, LARGE_CHUNK_BYTES)
-            elif self._should_abandon(outcome, target, term):
+            elif self._should_abandon(outcome, target, term, known):
                 return None
             chunk = None
             if not is_probing and position < self._size and in_flight * chunk_bytes < WINDOW_BYTES:
@@ -195,13 +203,14 @@ class Upload:
             in_flight += 1
             outcome = yield Step(send, 0.0)
 
-    def _should_abandon(self, outcome: FlowInput, target: Replica, term: int) -> bool:
+    def _should_abandon(self, outcome: FlowInput, target: Replica, term: int, known: Leadership) -> bool:
         """Return whether `target` is disconnected or no longer the leader, or the deadline has passed."""
         if isinstance(outcome, StreamLost):
             return outcome.attempt == self._attempt
         if self._clock() >= self._deadline:
             return True
-        return self._table.term > term and self._table.leader() not in (None, target)
+        has_changed = self._table.term > term or self._has_new_leader(known)
+        return has_changed and self._table.leader() not in (None, target)
 
     def _make_send(self, target: Replica, offset: int, chunk: Chunk) -> Send:
         message = pb.BlobChunk(
@@ -274,7 +283,7 @@ class Download:
     def run(self) -> Flow:
         """Run the download, and return the last response or a permanent rejection.
 
-        If a replica is disconnected, busy, unresponsive or lagging, the download resumes on another replica.
+        If a replica is disconnected, busy, late or lagging, the download resumes on another replica.
         """
         table, clock = self._table, self._clock
         tried: set[str] = set()
@@ -296,14 +305,16 @@ class Download:
                     raise BlobDamaged(self._error_message("no replica has an intact copy"))
                 if failing and all(replica.address in failing for replica in table.connected()):
                     return pb.Event(failure=last)
-                yield Step(None, min(self._backoff.next(self._random), max(0.0, self._deadline - clock())))
+                until = min(self._deadline, clock() + self._backoff.next(self._random))
+                while (yield Step(None, max(0.0, until - clock()))) is Signal.REPLICA_LATE:
+                    pass
                 tried = {address for address, until in busy_until.items() if until > clock()}
                 continue
             tried.add(target.address)
             self._attempt += 1
             if self._attempt > 1:
                 self._context.count_retry("download")
-            response = yield from self._download_from(target)
+            response = yield from self._download_from(target, tried | self._corrupt)
             if response is None:
                 continue
             if not response.HasField("failure"):
@@ -317,8 +328,8 @@ class Download:
                 self._context.count_rejection(last.reason)
                 busy_until[target.address] = clock() + retry_after_seconds(last, self._random)
 
-    def _download_from(self, target: Replica) -> Generator[Step, FlowInput, pb.Event | None]:
-        """Download the remaining bytes from one replica.
+    def _download_from(self, target: Replica, tried: Set[str]) -> Generator[Step, FlowInput, pb.Event | None]:
+        """Download the remaining bytes from one replica. If it is late, leave it for a replica outside `tried`.
 
         Returns its last response or a failure, or None if the caller should continue with another replica.
         """
@@ -366,7 +377,11 @@ class Download:
                     self._deliver(following, target.address)
                     if self._size_and_crc is not None and self._received == self._size_and_crc[0]:
                         return outcome.event
-            elif self._clock() >= self._deadline or (requested and self._is_silent(target, last_response_at)):
+            elif (
+                self._clock() >= self._deadline
+                or (requested and self._is_silent(target, last_response_at))
+                or (outcome is Signal.REPLICA_LATE and self._table.has_substitute(target, self._at_least, tried))
+            ):
                 return None
 
     def _is_silent(self, target: Replica, last_response_at: float) -> bool:

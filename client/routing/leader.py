@@ -237,7 +237,7 @@ class _LeaderCall:
         self._deadline = clock() + timeout + call.parts.extra_timeout
         self._backoff: Backoff | None = None  # created for the first pause, which most calls never reach
         self._tried: set[str] = set()
-        self._tried_in_term = table.term
+        self._known_leader = table.term, table.leader_id  # when the latest replica was chosen
         self._holder = start_at  # the address of the leader that holds the vote, or "" once the vote is lost
         self._chosen: Replica | None = None  # the result of the latest choice of a replica
 
@@ -246,9 +246,9 @@ class _LeaderCall:
         table, left = self._table, self._deadline - self._clock()
         if left <= 0:
             return EXPIRED
-        if self._tried_in_term != table.term:
+        if self._known_leader != (leader_now := (table.term, table.leader_id)):
             self._tried.clear()
-            self._tried_in_term = table.term
+            self._known_leader = leader_now
         if self.attempt and (leader := table.leader()) is not None and leader.address != self._holder:
             self._holder = ""
         target = self._chosen = choose_leader(table, self._tried, self._holder)
@@ -326,7 +326,7 @@ class _LeaderCall:
         table = self._table
         if self._deadline - self._clock() <= 0:
             return True
-        if table.term > self._tried_in_term and self._has_other_leader():
+        if table.term > self._known_leader[0] and self._has_other_leader():
             return True  # the old leader may never respond
         if self._is_substitute and table.can_reach_leader() and table.leader() is not self._target:
             self._tried.clear()
@@ -383,7 +383,9 @@ class _LeaderCall:
         """Pause for `fixed_seconds`, or back off if that is 0."""
         seconds = fixed_seconds
         if not seconds:
-            self._backoff = self._backoff or Backoff()
+            # If the leader has changed during the attempt, no further event would end a long backoff.
+            if self._backoff is None or self._known_leader != (self._table.term, self._table.leader_id):
+                self._backoff = Backoff()
             seconds = self._backoff.next(self._context.random)
         self._is_pause_fixed = bool(fixed_seconds)
         self._pause_until = min(self._deadline, self._clock() + seconds)

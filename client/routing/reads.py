@@ -7,12 +7,14 @@ Each state is a wait. A usable response or a final rejection ends the flow in an
     WAITING   no replica is left to try, but some have not responded yet
     PAUSING   all replicas have failed, so the next round starts after a backoff
 
-ASKING continues past its timeout while a large response keeps arriving.
+ASKING continues past its timeout while a large response keeps arriving, and ends early if the replica is late. No
+other input postpones the end of a state.
 """
 
 from __future__ import annotations
 
 import enum
+import math
 from collections.abc import Callable
 
 from raftstorage.proto import storage_pb2 as pb
@@ -39,10 +41,13 @@ from .retry import (
 
 #: Calls that scan the database. Each keeps its node busy for a while.
 SCAN_CALLS = frozenset({"read_transactions", "current_records"})
+#: The reads that `lateness.py` watches. Calls that prefer the leader gain nothing by moving.
+WATCHED_CALLS = SCAN_CALLS | {"load_before", "load_serial", "load_many", "load_blob", "history", "transaction_log"}
 #: Values for estimating response sizes: the size limit of a request that sets no limit, the typical size of an
 #: object, and the typical size of a history or log entry.
 MAX_RESPONSE_BYTES, TYPICAL_OBJECT_BYTES, TYPICAL_ENTRY_BYTES = 1 << 20, 1 << 10, 1 << 8
 #: If no outstanding request gets a response for this long, the replicas that failed earlier are tried again.
+#: If only late replicas are outstanding, they are tried again after a backoff.
 MAX_WAIT_SECONDS = 1.0
 
 #: The signature of `RecordCache.unchanged_since`.
@@ -129,6 +134,7 @@ class _Read:
 
     _state: State
     _target: Replica  # the recipient of the latest request
+    _until: float  # when the state ends
     _has_sent = False
     _received_bytes = 0  # how much of the target's response had arrived at the latest timeout
     _last_busy: pb.Failure | None = None
@@ -150,20 +156,22 @@ class _Read:
         self._deadline = context.clock() + timeout
         self._leader_first = leader_first
         self._lagging = lagging
+        self._known_leader = context.table.term, context.table.leader_id
         self._tried: set[str] = set()  # in this round
         self._outstanding: set[str] = set()
         self._busy_until: dict[str, float] = {}  # when each busy replica may be retried
 
-    def choose_step(self, *, may_hedge: bool = True) -> Step:
-        """Enter the next state. Raises the timeout error once the deadline has passed."""
+    def choose_step(self, wait_until: float = math.inf) -> Step:
+        """Enter the next state. Raises the timeout error once the deadline has passed.
+
+        The state WAITING ends at `wait_until` at the latest.
+        """
         context, call, at_least = self._context, self._call, self._at_least
-        table, left = context.table, self._deadline - context.clock()
-        if left <= 0:
+        table, now = context.table, context.clock()
+        if (left := self._deadline - now) <= 0:
             raise self._explain_timeout()
         is_load = call.kind == "load_before"
-        if not may_hedge:
-            target = None
-        elif is_load and not self._tried:
+        if is_load and not self._tried:
             target = table.choose_sticky_reader(at_least)
         else:
             target = table.choose_reader(
@@ -171,7 +179,9 @@ class _Read:
             )
         if target is None:
             self._state = WAITING if self._outstanding else PAUSING
-            return Step(None, min(left, MAX_WAIT_SECONDS if self._outstanding else self._choose_pause()))
+            is_hopeful = any(each.address in self._outstanding and not each.is_late for each in table.connected())
+            seconds = min(left, MAX_WAIT_SECONDS if is_hopeful else self._choose_pause())
+            return self._wait(max(0.0, min(seconds, wait_until - now)) if self._outstanding else seconds)
         if self._has_sent:
             context.count_retry(call.kind)
             self._received_bytes = 0
@@ -180,6 +190,7 @@ class _Read:
         self._outstanding.add(target.address)
         request = call if self._lagging is None or target.applied_tid >= at_least else self._lagging()
         delay = table.hedge_delay(target, 0 if is_load else estimate_response_bytes(call))
+        self._until = now + (delay if delay < left else left)
         send = new_tuple(Send, (target.address, request, 0))
         return new_tuple(Step, (send, delay if delay < left else left, False))
 
@@ -194,20 +205,32 @@ class _Read:
 
     def on_input(self, outcome: FlowInput) -> Step:
         """Handle an input that does not end the flow."""
-        if self._state is PAUSING:
-            self._tried = self._list_busy()
+        table, state = self._context.table, self._state
+        if outcome is Signal.REPLICA_LATE:
+            should_move = state is ASKING and table.has_substitute(self._target, self._at_least, self._tried)
+            return self.choose_step() if should_move and not self._leader_first else self._continue_wait()
+        is_elected = table.leader_id != 0 and self._known_leader != (table.term, table.leader_id)
+        if is_elected:
+            self._known_leader, self._backoff = (table.term, table.leader_id), None
+        if is_elected or state is PAUSING or (state is WAITING and outcome is Signal.TIMEOUT):
+            self._tried = (self._tried & self._outstanding) | self._list_busy()
         match outcome:
             case Response(address, event):
                 self._record_rejection(address, event.failure)
             case StreamLost(address):
                 self._outstanding.discard(address)
-            case Signal.TOPOLOGY_CHANGED:
-                return self.choose_step(may_hedge=not self._outstanding)
-            case Signal.TIMEOUT if self._state is ASKING:
-                return self._wait_for_rest() or self.choose_step()
+            case Signal.TOPOLOGY_CHANGED if state is ASKING:
+                return self._continue_wait()
             case Signal.TIMEOUT:
-                self._tried = (self._tried & self._outstanding) | self._list_busy()
-        return self.choose_step()
+                return (self._wait_for_rest() if state is ASKING else None) or self.choose_step()
+        return self.choose_step(self._until if state is WAITING else math.inf)
+
+    def _wait(self, seconds: float) -> Step:
+        self._until = self._context.clock() + seconds
+        return Step(None, seconds)
+
+    def _continue_wait(self) -> Step:
+        return Step(None, max(0.0, self._until - self._context.clock()))
 
     def _record_rejection(self, address: str, failure: pb.Failure) -> None:
         context = self._context
@@ -225,7 +248,7 @@ class _Read:
         if received in (0, self._received_bytes) or left <= 0:
             return None
         self._received_bytes = received
-        return Step(None, min(left, self._context.table.hedge_delay(self._target)))
+        return self._wait(min(left, self._context.table.hedge_delay(self._target)))
 
     def _choose_pause(self) -> float:
         """Return the next backoff, or if all replicas are busy, at least the time until one may be retried."""

@@ -281,6 +281,7 @@ class StreamLost(NamedTuple):
 class Signal(enum.Enum):
     TIMEOUT = "the step's timeout has elapsed"
     TOPOLOGY_CHANGED = "a replica connected or disconnected, or the leader changed"
+    REPLICA_LATE = "the replica that got the flow's latest read is late; only flows that read get this signal"
 
 
 FlowInput = Response | StreamLost | Signal

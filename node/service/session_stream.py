@@ -22,7 +22,11 @@ Context: TypeAlias = "grpc.aio.ServicerContext[pb.RequestBatch, pb.EventBatch]"
 
 #: A session yields to the event loop after this many consecutive requests, or after this many seconds.
 MAX_REQUESTS_PER_SLICE, SLICE_SECONDS = 64, 0.005
+#: A long read delays the session's pings, so the node reports at this interval that it is working. The client
+#: would otherwise consider the node late, and repeat the read on another node.
+WORKING_NOTICE_SECONDS = 0.04
 _NO_REQUEST = pb.Request()
+_WORKING_NOTICE = pb.Event(ping=pb.Ping())
 
 
 async def supervise_session(
@@ -82,7 +86,7 @@ async def read_requests(
             if session.handshake_done:
                 long_read = handle(session, request)
                 if long_read is not None:
-                    await long_read
+                    await _wait_for_long_read(session, long_read)
             elif not await handshake(session, request):
                 return
             session.handshake_done = True
@@ -94,6 +98,22 @@ async def read_requests(
             if not session.has_capacity():
                 await session.wait_for_capacity()
         batch, request = None, _NO_REQUEST  # an idle session must not keep its last batch in memory
+
+
+async def _wait_for_long_read(session: ClientSession, long_read: Awaitable[None]) -> None:
+    timer: asyncio.TimerHandle
+
+    def send_notice() -> None:
+        nonlocal timer
+        session.put(_WORKING_NOTICE)
+        timer = loop.call_later(WORKING_NOTICE_SECONDS, send_notice)
+
+    loop = asyncio.get_running_loop()
+    timer = loop.call_later(WORKING_NOTICE_SECONDS, send_notice)
+    try:
+        await long_read
+    finally:
+        timer.cancel()
 
 
 async def _reject_oversized(session: ClientSession, request: OversizedRequest) -> None:

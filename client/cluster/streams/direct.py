@@ -308,6 +308,7 @@ class DirectStreamPool:
         except BaseException as error:  # after Ctrl-C, for example, the stream still has a response pending
             stream.close()
             if isinstance(error, TimeoutError):
+                self._table.report_timeout(stream.replica)
                 self._reuse_at[stream.replica.address] = time.monotonic() + RETRY_DELAY_SECONDS
                 # A firewall that has forgotten this connection has probably forgotten the idle ones too.
                 self._close([each for each in self._idle.copy() if each.replica is stream.replica])

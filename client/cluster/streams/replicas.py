@@ -45,6 +45,7 @@ from ..metrics import ConnectionStats, Metrics
 from ..snapshots.invalidations import InvalidationQueue
 from .catch_up import CatchUp
 from .paths import Dial
+from .read_watcher import ReadWatcher
 from .runner import FlowRunner, abort_flow
 from .session import MAX_REPEATED_RELEASES, REFUSALS, Connection, Redirect, dial
 from .site_watcher import OtherSite, SiteWatcher
@@ -123,6 +124,7 @@ class Replicas:
         self._changed = changed
         self._checked = checked
         self._runners: dict[FlowRunner, None] = {}  # an ordered set, oldest first
+        self._read_watcher = ReadWatcher(self._loop, self.table, self.connections, self._runners)
         self._lost_releases: deque[Call] = deque(maxlen=MAX_REPEATED_RELEASES)
         self._relay_priority = RelayPriority(self.table)
         self._closing: set[asyncio.Task[None]] = set()
@@ -246,6 +248,7 @@ class Replicas:
         for connection in self.connections.values():
             connection.check(now, is_needed=is_all_silent or connection.replica is leader)
         self._probe_together(now)
+        self._read_watcher.recheck()
         for connection in self._watcher_connections():
             connection.check(now)
         self._relay_priority.update(now, is_overloaded=stall > LATE_TICK_SECONDS)
@@ -358,6 +361,7 @@ class Replicas:
         mine, left = self.site, OtherSite(self.addresses, self._environment.dial, self.database)
         for each in (*self.connections.values(), *self._watcher_connections()):
             each.detach()
+            self._read_watcher.forget(each.replica)
             self._close(each)
         for state in (self.connections, self.table.replicas, self.table.members, self.refused):
             state.clear()
@@ -557,6 +561,7 @@ class Replicas:
             runner.fail(ClusterRolledBack(self._invalidations.rollback_message))
 
     def on_disconnected(self, connection: Connection, error: BaseException | None) -> None:
+        self._read_watcher.forget(connection.replica)
         if isinstance(error, REFUSALS):
             # Store a copy without the traceback, which would keep the gRPC channel alive and reconnecting.
             self.refused[connection.replica.address] = type(error)(str(error))
@@ -627,6 +632,8 @@ class Replicas:
         changed = self.table.update_leader(leader, sender_id)
         if changed:
             self._metrics.leader.set(self.table.leader_id)
+            if (elected := self.table.leader()) is not None and elected.address in self.connections:
+                self.connections[elected.address].end_backoff()
             if self.table.leader_id and before != self.table.leader_id and self._started:
                 self._metrics.failovers.inc()
         return changed or rose
@@ -710,7 +717,9 @@ class Replicas:
             unsent = None if send is None else StreamLost(send.address, send.attempt, sent=False)
             result.set_error(abort_flow(flow, error, unsent))
             return None
-        runner = FlowRunner(self._loop, self.connections, flow, result, self._runners.pop)
+        runner = FlowRunner(
+            self._loop, self.connections, flow, result, self._runners.pop, self._read_watcher.start_timer
+        )
         self._runners[runner] = None
         runner.resume(step)
         return runner

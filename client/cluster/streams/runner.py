@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Mapping
 
+from raftstorage.client.routing.reads import WATCHED_CALLS
 from raftstorage.client.routing.retry import Flow, FlowInput, Response, Send, Signal, Step, StreamLost
 from raftstorage.proto import storage_pb2 as pb
 
@@ -19,7 +20,7 @@ _CANCELLABLE = frozenset({"vote", "commit", "finish"})
 class FlowRunner:
     """Drives one flow: sends its requests, and resumes it with the responses.
 
-    `done` is called when the flow finishes.
+    `done` is called when the flow finishes, and `on_read` whenever it sets `latest_read` to a read that it sends.
     """
 
     __slots__ = (
@@ -29,10 +30,12 @@ class FlowRunner:
         "_done",
         "_flow",
         "_loop",
+        "_on_read",
         "_queued",
         "_result",
         "_timer",
         "answered_by",
+        "latest_read",
     )
 
     def __init__(
@@ -42,18 +45,21 @@ class FlowRunner:
         flow: Flow,
         result: Result[tuple[pb.Event, str]],
         done: Callable[[FlowRunner], object],
+        on_read: Callable[[], object] = lambda: None,
     ) -> None:
         self._loop = loop
         self._connections = connections
         self._flow = flow
         self._result = result
         self._done = done
+        self._on_read = on_read
         self._timer: asyncio.TimerHandle | None = None
         self._busy = False
         self._queued: list[FlowInput | Step | None] = []
         # latest cancellable request without a response
         self._cancellable: tuple[Send, CancelRequest] | None = None
         self.answered_by = ""
+        self.latest_read: Send | None = None
 
     def resume(self, flow_input: FlowInput | Step | None) -> None:
         """Resume the flow with a response or a signal. Does nothing if the flow has finished.
@@ -121,6 +127,9 @@ class FlowRunner:
             self._queued.append(StreamLost(send.address, send.attempt, sent=False))
         elif send.call.kind in _CANCELLABLE:
             self._cancellable = send, cancel
+        elif send.call.kind in WATCHED_CALLS:
+            self.latest_read = send
+            self._on_read()
 
     def _cancel_request(self, send: Send, cancel: CancelRequest) -> StreamLost | None:
         """Cancel the latest request, and return the event that reports the cancellation to the flow.

@@ -64,6 +64,10 @@ MAX_REPEATED_RELEASES = 64
 MAX_BATCH_REQUESTS = 1024
 MAX_BATCH_BYTES = 8 << 20  # a larger request is sent alone in its own batch
 
+_PING = Call("ping", pb.Ping())
+#: A probe that every release answers.
+_SMALL_LOAD = Call("load_before", pb.LoadBefore(oid=Z64, before=next_tid(Z64)))
+
 #: The handshake errors that retrying will not fix.
 _REFUSAL_BY_REASON: dict[int, type[ClusterError]] = {
     pb.PROTOCOL_MISMATCH: ProtocolMismatch,
@@ -240,6 +244,10 @@ class Connection:
             self._wake_writer()
         return partial(self._cancel_request, request_id)
 
+    def ping(self, callback: Callback) -> None:
+        """Send a request that the node answers immediately."""
+        self.send(_PING if self._accepts_pings else _SMALL_LOAD, callback)
+
     def _record_holds(self, call: Call, callback: Callback | None, response: pb.Event | None) -> None:
         if self._holds is not None and response is not None:
             self._holds.record(call, response, self._loop.time())
@@ -330,8 +338,7 @@ class Connection:
         is_blocked = replica.has_direct_waiter and now - self._direct_probe_at > PROBE_AFTER_SECONDS
         if is_silent or is_blocked or self._is_send_stalled:
             self._probe_sent = self._direct_probe_at = now
-            small = Call("load_before", pb.LoadBefore(oid=Z64, before=next_tid(Z64)))
-            self.send(Call("ping", FULL_SIZE_PING) if is_awaited and self._accepts_pings else small, None)
+            self.send(Call("ping", FULL_SIZE_PING) if is_awaited and self._accepts_pings else _SMALL_LOAD, None)
 
     def _search_if_due(self, now: float, *, is_urgent: bool) -> None:
         """Search for a relay to a disconnected replica, or for the direct path to a relayed replica."""
@@ -426,7 +433,12 @@ class Connection:
         self._next_route = way if isinstance(way, Route) else None
         if self._session is not None:
             self._session.cancel()
-        elif self._redial_wakeup is not None and not self._redial_wakeup.done():
+        else:
+            self.end_backoff()
+
+    def end_backoff(self) -> None:
+        """Dial now, if the connection is waiting to dial again."""
+        if self._redial_wakeup is not None and not self._redial_wakeup.done():
             self._redial_wakeup.set_result(None)
 
     def _drop_unused_sessions(self) -> None:
@@ -611,9 +623,12 @@ class Connection:
             callback, since = entry
             replica = self.replica
             replica.in_flight -= 1
+            replica.response_count += 1
             if event.HasField("record"):
                 replica.latency += (self._last_received - since - replica.latency) / 8
             callback(event)
+        elif not request_id and event.HasField("ping"):  # the node is working on a long read
+            self.replica.response_count += 1
 
     async def _write(self, stream: Stream) -> None:
         """Send queued requests until the stream fails. A request can be cancelled until it is added to a batch."""

@@ -80,10 +80,11 @@ class WarmStart:
         if in_loop_thread():
             return
         deadline = time.monotonic() + CLOSE_TIMEOUT_SECONDS
-        waiters = [self._cluster.post(address, call) for address, call in self._take_report().items()]
+        waiters = {address: self._cluster.post(address, call) for address, call in self._take_report().items()}
         with suppress(TimeoutError):
-            for waiter in waiters:
-                waiter.wait(max(0.0, deadline - time.monotonic()))
+            for replica in self._cluster.context.table.connected():
+                if replica.address in waiters and not replica.is_late:
+                    waiters[replica.address].wait(max(0.0, deadline - time.monotonic()))
 
     def _take_report(self) -> dict[str, Call]:
         """Return the report of the objects that were loaded since the last report, for each node's address."""

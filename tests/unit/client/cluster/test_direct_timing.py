@@ -136,8 +136,10 @@ def test_a_timeout_or_a_failed_dial_pauses_new_streams_to_that_replica_only(worl
     stream, connect = pool.opened[0], direct.DirectStream.side_effect
     pool._idle.insert(0, spare := Mock(replica=stream.replica))
     stream.call.side_effect = TimeoutError if failing == "timeout" else ConnectionError
+    world.table.report_timeout = (reported := []).append
     with pytest.raises(OSError):
         pool.send(Send("a", LOAD), 1)
+    assert reported == [stream.replica] * (failing == "timeout")
     assert stream.close.called and spare.close.called is (failing == "timeout")
     if failing == "dial":
         direct.DirectStream.side_effect = OSError

@@ -453,3 +453,24 @@ def test_a_failed_dial_gives_its_cause(net, monkeypatch, code, details, error, c
     with pytest.raises(error) as raised:
         net.loop.run_until_complete(session.dial(NODE).__aenter__())
     assert session._describe_cause(raised.value, NODE) == cause
+
+
+@pytest.mark.parametrize("accepts_pings", [False, True])
+def test_answers_and_working_notices_count_as_responses_but_invalidations_do_not(net, accepts_pings):
+    net.answers[NODE] = [welcome(pings=accepts_pings)]
+    net.start().ping((answers := []).append)
+    net.run()
+    assert net.list_sent() == ["ping" if accepts_pings else "load_before"]
+    net.respond(pb.Event(invalidations={}), pb.Event(ping={}))
+    assert (net.replica.response_count, answers) == (1, [])
+    net.respond(answer := pb.Event(id=net.streams[0].batches[0][0].id, ping={}))
+    assert (net.replica.response_count, answers) == (2, [answer])
+
+
+def test_the_backoff_before_dialing_can_be_ended(net):
+    net.answers[NODE] = OSError("refused")
+    connection = net.start()
+    net.answers[NODE] = [welcome()]
+    connection.end_backoff()
+    net.run()
+    assert net.replica.connected

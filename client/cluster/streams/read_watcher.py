@@ -1,0 +1,60 @@
+"""Runs the timer and the pings of `routing/lateness.py`, and notifies the reads that wait for a late replica."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection, Mapping
+
+from raftstorage.client.routing.balancer import Replica, ReplicaTable
+from raftstorage.client.routing.lateness import TICK_SECONDS, LatenessMonitor
+from raftstorage.client.routing.retry import Send, Signal
+from raftstorage.proto import storage_pb2 as pb
+
+from .runner import FlowRunner
+from .session import Connection
+
+
+class ReadWatcher:
+    """Watches the reads of the running flows, `runners`. Call it on the event loop.
+
+    The timer runs only while a read or a ping is in flight, so an idle client does no work.
+    """
+
+    def __init__(
+        self,
+        loop: asyncio.AbstractEventLoop,
+        table: ReplicaTable,
+        connections: Mapping[str, Connection],
+        runners: Collection[FlowRunner],
+    ) -> None:
+        self._loop, self._table, self._connections, self._runners = loop, table, connections, runners
+        self._monitor = LatenessMonitor(table, loop.time, self._ping)
+        self._timer: asyncio.TimerHandle | None = None
+        self._reads: dict[FlowRunner, Send] = {}  # each flow's latest read at the previous tick
+        self.recheck, self.forget = self._monitor.recheck, self._monitor.forget
+        table.report_timeout = lambda replica: loop.call_soon_threadsafe(self._monitor.record_timeout, replica)
+
+    def start_timer(self) -> None:
+        """Call this when a read is sent. A single replica is not watched, because its reads cannot move."""
+        if self._timer is None and len(self._connections) > 1:
+            self._timer = self._loop.call_later(TICK_SECONDS, self._tick)
+
+    def _tick(self) -> None:
+        self._timer, previous = None, self._reads
+        self._reads = {runner: runner.latest_read for runner in self._runners if runner.latest_read is not None}
+        waiting = {runner: send.address for runner, send in self._reads.items() if previous.get(runner) is send}
+        self._monitor.tick(set(waiting.values()))
+        for runner, address in waiting.items():
+            if (replica := self._table.replicas.get(address)) is not None and replica.is_late:
+                runner.resume(Signal.REPLICA_LATE)
+        if self._reads or self._monitor.is_measuring:
+            self.start_timer()
+
+    def _ping(self, replica: Replica) -> None:
+        def on_answer(response: pb.Event | None) -> None:
+            if response is not None:
+                self._monitor.record_answer(replica)
+
+        if (connection := self._connections.get(replica.address)) is not None:
+            connection.ping(on_answer)
+            self.start_timer()
