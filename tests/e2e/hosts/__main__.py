@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import fnmatch
+import shutil
 import signal
 import sys
 import tempfile
@@ -15,8 +16,7 @@ from typing import Annotated
 
 import typer
 
-from tests.e2e.hosts import entrance_scenarios  # noqa: F401 - registers its scenarios
-from tests.e2e.hosts.entrances import find_missing_balancers
+from tests.e2e.hosts import entrance_scenarios, pauses  # noqa: F401 - they register their scenarios
 from tests.e2e.hosts.lab import Lab, Layout, Outcome, Runs, find_program
 from tests.e2e.hosts.network import find_skip_reason
 from tests.e2e.hosts.scenarios import SCENARIOS
@@ -29,10 +29,10 @@ COMMAND_INTERVAL_SECONDS = 6.0
 
 
 def format_row(outcome: Outcome) -> str:
-    pauses = ["" if each is None else f"{each:.1f} s" for each in (outcome.pause, outcome.etcd_pause)]
+    seconds = ["" if each is None else f"{each:.1f} s" for each in (outcome.pause, outcome.etcd_pause)]
     alerts = ", ".join(name.removeprefix("RaftStorage") for name in outcome.alerts)
     verdict = "; ".join(outcome.shortfalls) or "ok"
-    return f"| {' | '.join([outcome.name, *pauses, outcome.health, alerts, verdict])} |"
+    return f"| {' | '.join([outcome.name, *seconds, outcome.health, alerts, verdict])} |"
 
 
 def run_cluster(
@@ -60,8 +60,8 @@ def run_cluster(
 def print_spreads(outcomes: list[Outcome]) -> None:
     """Print the median and the range of each scenario's pauses."""
 
-    def format_spread(pauses: list[float | None]) -> str:
-        known = [each for each in pauses if each is not None]
+    def format_spread(seconds: list[float | None]) -> str:
+        known = [each for each in seconds if each is not None]
         return f"{median(known):.1f} s ({min(known):.1f} to {max(known):.1f}, {len(known)} runs)" if known else ""
 
     print("\n| Scenario | Pause | etcd |\n|---|--:|--:|")
@@ -77,7 +77,12 @@ def main(
     ] = None,
     show: Annotated[bool, typer.Option("--list", help="Only list the scenarios.")] = False,
     jobs: Annotated[int, typer.Option(min=1, help="Clusters that run at the same time.")] = 1,
-    runs: Annotated[int, typer.Option(min=1, help="Runs of each command on each way in, per fault.")] = 20,
+    runs: Annotated[
+        int,
+        typer.Option(
+            min=1, help="Runs of each command on each way in, per fault. Also the runs of `pauses`, up to 5."
+        ),
+    ] = 20,
     interval: Annotated[
         float, typer.Option(help="Seconds between those runs. Raise it on a busy machine.")
     ] = COMMAND_INTERVAL_SECONDS,
@@ -96,7 +101,9 @@ def main(
             print(f"{name:26}{each.run.__doc__}")
         return
     names = [name for pattern in names or ["*"] for name in fnmatch.filter(SCENARIOS, pattern)] * repeat
-    missing = find_missing_balancers() if any(SCENARIOS[name].layout.has_entrances for name in names) else []
+    missing = sorted(
+        {each for name in names for each in SCENARIOS[name].layout.balancers if not shutil.which(each)}
+    )
     if reason := find_skip_reason() or (missing and f"these commands are missing: {', '.join(missing)}"):
         print(f"cannot run: {reason}", file=sys.stderr)
         raise typer.Exit(2)
@@ -106,7 +113,7 @@ def main(
     clusters: list[tuple[Layout, list[str]]] = []
     for name in names:
         layout = SCENARIOS[name].layout
-        limit = 1 if layout.has_entrances else MAX_SCENARIOS_PER_CLUSTER
+        limit = 1 if layout.has_entrances or layout.measures_pauses else MAX_SCENARIOS_PER_CLUSTER
         shared = [names for each, names in clusters if each == layout and len(names) < limit]
         shared[0].append(name) if shared else clusters.append((layout, [name]))
     directory, stop = Path(tempfile.mkdtemp(prefix="raftstorage-hosts-")), threading.Event()

@@ -7,7 +7,6 @@ each step of connecting for a backend that hangs.
 
 from __future__ import annotations
 
-import shutil
 from collections.abc import Sequence
 
 from tests.e2e.hosts.network import Hosts
@@ -50,10 +49,6 @@ http {{
 """
 
 
-def find_missing_balancers() -> list[str]:
-    return [program for program in BALANCERS if shutil.which(program) is None]
-
-
 class Entrances:
     """Sets up the ways to the `nodes`. `addresses` has what the callers of each way are given."""
 
@@ -61,7 +56,7 @@ class Entrances:
         self._hosts, self._nodes, self._port = hosts, nodes, port
         self.addresses = {way: f"{way}:{port}" for way in WAYS} | {LIST: ",".join(f"{n}:{port}" for n in nodes)}
 
-    def create(self) -> None:
+    def create(self, balancers: Sequence[str]) -> None:
         hosts = self._hosts
         hosts.replace_names(CALLERS[NAME], [(NAME, node) for node in self._nodes])
         for node in self._nodes:  # unlike a filter rule, a route outlasts `heal`
@@ -77,7 +72,7 @@ class Entrances:
             temporary_paths=" ".join(f"{kind}_temp_path nginx-{kind};" for kind in kinds),
         )
         (hosts.directory / "nginx.conf").write_text(settings)
-        for way in BALANCERS:
+        for way in balancers:
             self.start_balancer(way)
 
     def start_balancer(self, way: str) -> None:

@@ -23,14 +23,14 @@ from statistics import median
 from typing import NamedTuple
 
 from tests.e2e.hosts import history
-from tests.e2e.hosts.entrances import BALANCERS, CALLERS, LIST, NAME, NGINX, WAYS, Entrances
+from tests.e2e.hosts.entrances import BALANCERS, CALLERS, HAPROXY, LIST, NAME, NGINX, WAYS, Entrances
 from tests.e2e.hosts.network import ROOT, Hosts
 from tests.e2e.hosts.programs import METRICS_PORT
 from tests.e2e.nemesis.network import NetworkError, own_name, run
 from tests.support.certificates import Authority
 
 CLIENTS = ("c1", "c2", "c3")
-OPERATOR, SITE = "op", "site"
+OPERATOR, SITE, READ_REPLICA = "op", "site", "replica"
 PORT, ETCD_CLIENT_PORT, ETCD_PEER_PORT, PROMETHEUS_PORT = 7441, 2379, 2380, 9090
 #: Behind a proxy, a server listens on its usual port plus this number.
 PROXIED_PORT_OFFSET = 10_000
@@ -57,9 +57,15 @@ class Layout:
     has_entrances: bool = False
     has_ext4: bool = False
     has_far_node: bool = False
+    has_haproxy: bool = False  # the only balancer, and without the clients of the ways in
     has_proxies: bool = False
     has_site: bool = False
+    measures_pauses: bool = False  # on the machine's own disk, and without Prometheus and etcd
     open_files: int = 0
+
+    @property
+    def balancers(self) -> tuple[str, ...]:
+        return BALANCERS if self.has_entrances else (HAPROXY,) * self.has_haproxy
 
 
 class Runs(NamedTuple):
@@ -104,10 +110,10 @@ class Lab(ExitStack):
         self.directory, self.layout, self.time_scale = directory, layout, time_scale
         self.nodes = tuple(f"n{number}" for number in range(1, layout.nodes + 1))
         self.everyone = (*self.nodes, *CLIENTS)
-        outside = (*BALANCERS, *CALLERS.values()) if layout.has_entrances else ()
-        self.hosts = Hosts((*self.everyone, OPERATOR, SITE, *outside), directory)
+        outside = (*BALANCERS, *CALLERS.values()) if layout.balancers else ()
+        self.hosts = Hosts((*self.everyone, OPERATOR, SITE, READ_REPLICA, *outside), directory)
         self.entrances, self.runs = Entrances(self.hosts, self.nodes, PORT), runs
-        has_peers = has_peers and not layout.has_entrances
+        has_peers = has_peers and not (layout.has_entrances or layout.measures_pauses)
         self.addresses = ",".join(f"{node}:{PORT}" for node in self.nodes)
         self.outcome = Outcome("start")
         self.prometheus = find_program("prometheus") if has_peers else None
@@ -135,21 +141,27 @@ class Lab(ExitStack):
     # ---- setup ----
 
     def start(self) -> None:
-        for node in self.nodes:
+        for node in (*self.nodes, *[READ_REPLICA] * self.layout.measures_pauses):
             self._mount_disk(self.directory / node)
         self.callback(self.hosts.close)
         self.callback(self._thaw)
         self.hosts.create()
         if self.layout.has_far_node:
-            self.hosts.add_delay(self.nodes[-1], 25)
+            self.hosts.start_delay_line(25)
+            self.hosts.delay(self.nodes[-1], for_good=True)
         source, library = Path(__file__).with_name("shim.c"), self.directory / "shim.so"
         run("cc", "-shared", "-fPIC", "-O1", "-o", str(library), str(source), "-ldl")
         authority = Authority()
-        roles = {**dict.fromkeys((*self.nodes, SITE, NGINX), "peer"), "app": "writer", "admin": "operator"}
+        roles = {
+            **dict.fromkeys((*self.nodes, SITE, READ_REPLICA, NGINX), "peer"),
+            "app": "writer",
+            "admin": "operator",
+        }
         for name, role in roles.items():
             authority.issue(self.directory / "certs" / name, role, hosts=[name, *BALANCERS, NAME])
-        for node in self.nodes:
+        for node in (*self.nodes, READ_REPLICA):
             (self.directory / f"{node}.knobs").write_bytes(bytes(8 * len(KNOBS)))
+        for node in self.nodes:
             if self.layout.has_proxies:
                 ports = PORT, ETCD_CLIENT_PORT, ETCD_PEER_PORT
                 routes = [f"{port}=127.0.0.1:{port + PROXIED_PORT_OFFSET}" for port in ports]
@@ -160,8 +172,9 @@ class Lab(ExitStack):
             self.run_command("transfer-leader", 1)
         if self.layout.has_site:
             self._start_site()
+        if self.layout.balancers:
+            self.entrances.create(self.layout.balancers)
         if self.layout.has_entrances:
-            self.entrances.create()
             for way in WAYS:
                 self.start_program(f"writers-{way}", CALLERS[way], "run_counters", way, WRITERS_PER_WAY, way=way)
         think_seconds = 1.0 if self.layout.has_entrances else 0.12  # the ways in have their own clients
@@ -176,6 +189,9 @@ class Lab(ExitStack):
 
     def _mount_disk(self, path: Path) -> None:
         path.mkdir()
+        if self.layout.measures_pauses:
+            self.callback(shutil.rmtree, path)
+            return
         if self.layout.has_ext4:
             image = path.with_suffix(".image")
             self.callback(image.unlink)
@@ -194,10 +210,13 @@ class Lab(ExitStack):
         if not self.is_running(node):
             limit = ["prlimit", f"--nofile={self.layout.open_files}"] if self.layout.open_files else []
             shim = {"LD_PRELOAD": self.directory / "shim.so", "HOSTS_KNOBS": self.directory / f"{node}.knobs"}
+            if node == READ_REPLICA:
+                membership = [f"--join={self.addresses}", "--learner", f"--advertise={node}:{PORT}"]
+            else:
+                membership = [f"--id={node[1:]}", *(f"--member={e[1:]}={e}:{PORT}" for e in self.nodes)]
             self.hosts.spawn(
                 node, node, *limit, sys.executable, "-m", "raftstorage.node",
-                f"--dir={node}/data", f"--id={node[1:]}",
-                *(f"--member={each[1:]}={each}:{PORT}" for each in self.nodes), f"--tls=certs/{node}",
+                f"--dir={node}/data", *membership, f"--tls=certs/{node}",
                 f"--listen={self._listen_address(PORT)}", f"--metrics=0.0.0.0:{METRICS_PORT}", *self.layout.flags,
                 variables=shim,
             )  # fmt: skip

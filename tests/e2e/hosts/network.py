@@ -48,6 +48,7 @@ class Hosts:
         self._namespaces: list[str] = []
         self._limited: set[str] = set()
         self._filtered: set[str] = set()
+        self._delayed: set[str] = set()
 
     def create(self) -> None:
         (self.directory / "etc").mkdir()
@@ -202,17 +203,23 @@ class Hosts:
             f"nft 'add rule bridge q c oifname {host} ip saddr {{ {sources} }} meta priority set 1:1'",
         )
 
-    def add_delay(self, host: str, milliseconds: int) -> None:
-        """Delay both directions of a host's link for good. Needs vde-switch and vde-wirefilter."""
+    def start_delay_line(self, milliseconds: int) -> None:
+        """Create a second bridge, `milliseconds` away in each direction. Needs vde-switch and vde-wirefilter."""
         self.shell(
             HUB,
             "ip tuntap add ta mode tap; ip tuntap add tb mode tap\n"
-            f"ip link add name far type bridge; ip link set dev far up; ip link set dev {host} master far\n"
+            "ip link add name far type bridge; ip link set dev far up\n"
             "ip link set dev ta master far up; ip link set dev tb master lan up",
         )
         switch = self.directory / "vde"
         self.call(HUB, "vde_switch", "--daemon", "--hub", "--tap", "ta", "--sock", switch)
         self.spawn("wire", HUB, "wirefilter", "-v", f"{switch}:tap://tb", "-d", milliseconds)
+
+    def delay(self, host: str, *, for_good: bool = False) -> None:
+        """Move a host behind the delay line."""
+        self.shell(HUB, f"ip link set dev {host} master far")
+        if not for_good:
+            self._delayed.add(host)
 
     def remove_address(self, host: str) -> None:
         self.shell(host, "ip address flush dev eth0")
@@ -226,5 +233,7 @@ class Hosts:
     def heal(self) -> None:
         while self._filtered:
             self.shell(self._filtered.pop(), "nft flush chain ip f in")
+        while self._delayed:
+            self.shell(HUB, f"ip link set dev {self._delayed.pop()} master lan")
         while self._limited:
             self.shell(HUB, f"nft flush ruleset; tc qdisc del dev {self._limited.pop()} root")
