@@ -17,7 +17,7 @@ import asyncio
 import random
 import time
 from collections.abc import Awaitable, Callable, Collection, Coroutine
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
 from typing import Any, Protocol, TypeVar
@@ -37,6 +37,7 @@ from raftstorage.node.replica.log_writer import Fatal, LogWriter, WriterFactory
 from raftstorage.node.replica.retention import max_retained_bytes
 from raftstorage.node.replica.snapshots import SnapshotInstaller, checkpoint
 from raftstorage.node.replica.state import Observer, Transport
+from raftstorage.node.replica.transfer_policy import ZoneSettings
 from raftstorage.node.replica.transfer_watcher import PeerReports, TransferWatcher
 from raftstorage.node.service.validation import SessionLimits
 from raftstorage.node.snapshots.receiver import SnapshotFetcher
@@ -58,6 +59,7 @@ class Settings:
     max_replay_entries: int | None = None
     compaction_interval_seconds: float = CHECK_INTERVAL_SECONDS
     disk_reserve_bytes: int = 0
+    zones: ZoneSettings = field(default_factory=ZoneSettings)
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -129,9 +131,10 @@ class NodeComponents:
     Call `add_storage`, start `driver` and `snapshots`, and then run `background_tasks`.
     """
 
-    #: Only a node with `Replication` has these two.
+    #: Only a node with `Replication` has these three.
     snapshots: SnapshotStore
     installer: SnapshotInstaller
+    transfers: TransferWatcher
     #: `add_storage` sets these two.
     members: MembershipManager
     leadership: LeaderMaintenance
@@ -169,7 +172,9 @@ class NodeComponents:
         self._compactor = self._create_compactor()
         if replication is not None:
             self._add_snapshots(replication)
-            TransferWatcher(self.driver, self.disk, replication.peers, replication.is_job_running)
+            self.transfers = TransferWatcher(
+                self.driver, self.disk, replication.peers, settings.zones, replication.is_job_running
+            )
 
     def _create_disk_watcher(self) -> DiskWatcher:
         driver, peers = self.driver, self._peers

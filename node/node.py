@@ -39,7 +39,6 @@ from raftstorage.node.peers.clock import ClusterClock
 from raftstorage.node.peers.handshake import PeerInfo
 from raftstorage.node.peers.health import PeerProblem, is_rejected_by_cluster
 from raftstorage.node.peers.snapshots import GrpcSnapshotSource, SnapshotService
-from raftstorage.node.peers.stream import PeerStatus
 from raftstorage.node.peers.transport import PeerTransport
 from raftstorage.node.process.runtime import abort_process, start_background_task
 from raftstorage.node.raft.membership import Member, Membership
@@ -48,6 +47,7 @@ from raftstorage.node.replica.driver import Driver, LeadershipLost
 from raftstorage.node.replica.log_writer import LogWriter
 from raftstorage.node.replica.retention import retention_seconds
 from raftstorage.node.replica.snapshots import snapshot_activator
+from raftstorage.node.replica.transfer_policy import ZoneSettings
 from raftstorage.node.rpc.server import PortInUse, ServerCall
 from raftstorage.node.rpc.tls import SECURITY, Security
 from raftstorage.node.service.admin.cluster_monitor import REQUEST as WATCHED
@@ -179,7 +179,7 @@ class Node:
         self._fetcher = SnapshotFetcher(directory.path, observer=self.metrics)
         parts = self._assemble(durable)
         self.driver = driver = parts.driver
-        self.disk, self._installer = parts.disk, parts.installer
+        self.disk, self._installer, self._transfers = parts.disk, parts.installer, parts.transfers
         close.push_async_callback(parts.snapshots.stop)
         peers.serve_snapshot = SnapshotService(parts.snapshots, self._on_snapshot_corrupt).serve
         self._check_feature_level(driver.membership.level)
@@ -231,7 +231,8 @@ class Node:
             known_instance=self._known_instance,
             membership=lambda: self.driver.committed_membership,
             on_handshake=self._on_peer_handshake,
-            local_status=self._local_status,
+            local_status=lambda: self._transfers.local_status(),  # the watcher is created later
+            on_peer_status=lambda peer, status: self._transfers.record_status(peer, status),
             clock=self._clock,
             on_accepted=self._on_peer_accepted,
             on_refused=self._on_refused_by_peer,
@@ -252,6 +253,7 @@ class Node:
             log_keep_bytes=options.log_keep_bytes,
             log_keep_seconds=options.log_keep_seconds,
             disk_reserve_bytes=options.disk_reserve_bytes,
+            zones=ZoneSettings(options.zone, options.leader_zone),
         )
         environment = Environment(
             metrics=metrics,
@@ -490,9 +492,6 @@ class Node:
         """Return whether the peer is connected and, if this node is the leader, also responding."""
         return self._peers.is_connected(node_id) and not self.driver.is_peer_unresponsive(node_id)
 
-    def _local_status(self) -> PeerStatus:
-        return PeerStatus(self.disk.level is not SpaceLevel.AMPLE, self.driver.applied_index)
-
     def _record_own_info(self) -> None:
         own = Member(
             self.identity.node_id,
@@ -532,6 +531,8 @@ class Node:
             upkeep=lambda: self._supervisor.status(),  # the supervisor is created later
             installation=self._report_installation,
             on_verified=self._jobs.record_verification,
+            zone=self._transfers.describe_zone,
+            on_transfer_ordered=self._transfers.record_order,
         )
 
     def _describe_installation(self) -> Installation:

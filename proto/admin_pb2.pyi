@@ -1,4 +1,5 @@
 from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
 from google.protobuf import descriptor as _descriptor
 from google.protobuf import message as _message
 from collections.abc import Iterable as _Iterable, Mapping as _Mapping
@@ -17,7 +18,7 @@ class StatusRequest(_message.Message):
     def __init__(self, activity: _Optional[bool] = ..., database: _Optional[str] = ..., databases: _Optional[bool] = ...) -> None: ...
 
 class StatusReply(_message.Message):
-    __slots__ = ("version", "protocol_version", "cluster_id", "node_id", "role", "term", "leader_id", "last_index", "commit_index", "applied_index", "last_tid", "log_bytes", "database_bytes", "objects", "uptime_seconds", "sessions", "peers", "first_index", "level", "problems", "disk_free_bytes", "disk_reserve_bytes", "snapshot", "joint", "packed", "pack_phase", "history", "past", "given_up", "highest_id", "activity", "clock", "clock_correction", "is_clock_disputed", "holds", "contended", "starts", "planned_starts", "memory_bytes", "certificate", "copies", "pack_wanted", "followed", "filled_to", "database", "databases", "fallback_names", "unnamed_clients", "tier", "disk_stall_seconds", "uncommitted_seconds", "is_out_of_space", "connection_problems", "awaits_restore", "installation", "selected", "upkeep")
+    __slots__ = ("version", "protocol_version", "cluster_id", "node_id", "role", "term", "leader_id", "last_index", "commit_index", "applied_index", "last_tid", "log_bytes", "database_bytes", "objects", "uptime_seconds", "sessions", "peers", "first_index", "level", "problems", "disk_free_bytes", "disk_reserve_bytes", "snapshot", "joint", "packed", "pack_phase", "history", "past", "given_up", "highest_id", "activity", "clock", "clock_correction", "is_clock_disputed", "holds", "contended", "starts", "planned_starts", "memory_bytes", "certificate", "copies", "pack_wanted", "followed", "filled_to", "database", "databases", "fallback_names", "unnamed_clients", "tier", "disk_stall_seconds", "uncommitted_seconds", "is_out_of_space", "connection_problems", "awaits_restore", "installation", "selected", "upkeep", "zone")
     VERSION_FIELD_NUMBER: _ClassVar[int]
     PROTOCOL_VERSION_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
@@ -75,6 +76,7 @@ class StatusReply(_message.Message):
     INSTALLATION_FIELD_NUMBER: _ClassVar[int]
     SELECTED_FIELD_NUMBER: _ClassVar[int]
     UPKEEP_FIELD_NUMBER: _ClassVar[int]
+    ZONE_FIELD_NUMBER: _ClassVar[int]
     version: str
     protocol_version: int
     cluster_id: str
@@ -132,7 +134,42 @@ class StatusReply(_message.Message):
     installation: Installation
     selected: DatabaseStatus
     upkeep: UpkeepStatus
-    def __init__(self, version: _Optional[str] = ..., protocol_version: _Optional[int] = ..., cluster_id: _Optional[str] = ..., node_id: _Optional[int] = ..., role: _Optional[str] = ..., term: _Optional[int] = ..., leader_id: _Optional[int] = ..., last_index: _Optional[int] = ..., commit_index: _Optional[int] = ..., applied_index: _Optional[int] = ..., last_tid: _Optional[bytes] = ..., log_bytes: _Optional[int] = ..., database_bytes: _Optional[int] = ..., objects: _Optional[int] = ..., uptime_seconds: _Optional[float] = ..., sessions: _Optional[int] = ..., peers: _Optional[_Iterable[_Union[PeerStatus, _Mapping]]] = ..., first_index: _Optional[int] = ..., level: _Optional[int] = ..., problems: _Optional[_Iterable[str]] = ..., disk_free_bytes: _Optional[int] = ..., disk_reserve_bytes: _Optional[int] = ..., snapshot: _Optional[_Union[Transfer, _Mapping]] = ..., joint: _Optional[bool] = ..., packed: _Optional[bytes] = ..., pack_phase: _Optional[str] = ..., history: _Optional[str] = ..., past: _Optional[_Iterable[str]] = ..., given_up: _Optional[_Iterable[str]] = ..., highest_id: _Optional[int] = ..., activity: _Optional[_Union[Activity, _Mapping]] = ..., clock: _Optional[float] = ..., clock_correction: _Optional[float] = ..., is_clock_disputed: _Optional[bool] = ..., holds: _Optional[_Iterable[_Union[Hold, _Mapping]]] = ..., contended: _Optional[_Iterable[_Union[Contended, _Mapping]]] = ..., starts: _Optional[_Iterable[float]] = ..., planned_starts: _Optional[_Iterable[float]] = ..., memory_bytes: _Optional[int] = ..., certificate: _Optional[_Union[Validity, _Mapping]] = ..., copies: _Optional[_Iterable[_Union[Copy, _Mapping]]] = ..., pack_wanted: _Optional[bytes] = ..., followed: _Optional[_Union[Followed, _Mapping]] = ..., filled_to: _Optional[bytes] = ..., database: _Optional[str] = ..., databases: _Optional[_Iterable[_Union[DatabaseStatus, _Mapping]]] = ..., fallback_names: _Optional[_Iterable[str]] = ..., unnamed_clients: _Optional[int] = ..., tier: _Optional[_Union[TierStatus, _Mapping]] = ..., disk_stall_seconds: _Optional[float] = ..., uncommitted_seconds: _Optional[float] = ..., is_out_of_space: _Optional[bool] = ..., connection_problems: _Optional[_Iterable[_Union[ConnectionProblem, _Mapping]]] = ..., awaits_restore: _Optional[bool] = ..., installation: _Optional[_Union[Installation, _Mapping]] = ..., selected: _Optional[_Union[DatabaseStatus, _Mapping]] = ..., upkeep: _Optional[_Union[UpkeepStatus, _Mapping]] = ...) -> None: ...
+    zone: ZoneStatus
+    def __init__(self, version: _Optional[str] = ..., protocol_version: _Optional[int] = ..., cluster_id: _Optional[str] = ..., node_id: _Optional[int] = ..., role: _Optional[str] = ..., term: _Optional[int] = ..., leader_id: _Optional[int] = ..., last_index: _Optional[int] = ..., commit_index: _Optional[int] = ..., applied_index: _Optional[int] = ..., last_tid: _Optional[bytes] = ..., log_bytes: _Optional[int] = ..., database_bytes: _Optional[int] = ..., objects: _Optional[int] = ..., uptime_seconds: _Optional[float] = ..., sessions: _Optional[int] = ..., peers: _Optional[_Iterable[_Union[PeerStatus, _Mapping]]] = ..., first_index: _Optional[int] = ..., level: _Optional[int] = ..., problems: _Optional[_Iterable[str]] = ..., disk_free_bytes: _Optional[int] = ..., disk_reserve_bytes: _Optional[int] = ..., snapshot: _Optional[_Union[Transfer, _Mapping]] = ..., joint: _Optional[bool] = ..., packed: _Optional[bytes] = ..., pack_phase: _Optional[str] = ..., history: _Optional[str] = ..., past: _Optional[_Iterable[str]] = ..., given_up: _Optional[_Iterable[str]] = ..., highest_id: _Optional[int] = ..., activity: _Optional[_Union[Activity, _Mapping]] = ..., clock: _Optional[float] = ..., clock_correction: _Optional[float] = ..., is_clock_disputed: _Optional[bool] = ..., holds: _Optional[_Iterable[_Union[Hold, _Mapping]]] = ..., contended: _Optional[_Iterable[_Union[Contended, _Mapping]]] = ..., starts: _Optional[_Iterable[float]] = ..., planned_starts: _Optional[_Iterable[float]] = ..., memory_bytes: _Optional[int] = ..., certificate: _Optional[_Union[Validity, _Mapping]] = ..., copies: _Optional[_Iterable[_Union[Copy, _Mapping]]] = ..., pack_wanted: _Optional[bytes] = ..., followed: _Optional[_Union[Followed, _Mapping]] = ..., filled_to: _Optional[bytes] = ..., database: _Optional[str] = ..., databases: _Optional[_Iterable[_Union[DatabaseStatus, _Mapping]]] = ..., fallback_names: _Optional[_Iterable[str]] = ..., unnamed_clients: _Optional[int] = ..., tier: _Optional[_Union[TierStatus, _Mapping]] = ..., disk_stall_seconds: _Optional[float] = ..., uncommitted_seconds: _Optional[float] = ..., is_out_of_space: _Optional[bool] = ..., connection_problems: _Optional[_Iterable[_Union[ConnectionProblem, _Mapping]]] = ..., awaits_restore: _Optional[bool] = ..., installation: _Optional[_Union[Installation, _Mapping]] = ..., selected: _Optional[_Union[DatabaseStatus, _Mapping]] = ..., upkeep: _Optional[_Union[UpkeepStatus, _Mapping]] = ..., zone: _Optional[_Union[ZoneStatus, _Mapping]] = ...) -> None: ...
+
+class ZoneStatus(_message.Message):
+    __slots__ = ("zone", "leader_zone", "obstacle", "node_id", "seconds")
+    class Obstacle(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+        __slots__ = ()
+        NONE: _ClassVar[ZoneStatus.Obstacle]
+        NO_VOTER: _ClassVar[ZoneStatus.Obstacle]
+        UNKNOWN_ZONE: _ClassVar[ZoneStatus.Obstacle]
+        OTHER_OPTION: _ClassVar[ZoneStatus.Obstacle]
+        RESIGNED: _ClassVar[ZoneStatus.Obstacle]
+        RECENT_TRANSFER: _ClassVar[ZoneStatus.Obstacle]
+        UNHEALTHY: _ClassVar[ZoneStatus.Obstacle]
+        PARTITIONED: _ClassVar[ZoneStatus.Obstacle]
+        BUSY: _ClassVar[ZoneStatus.Obstacle]
+    NONE: ZoneStatus.Obstacle
+    NO_VOTER: ZoneStatus.Obstacle
+    UNKNOWN_ZONE: ZoneStatus.Obstacle
+    OTHER_OPTION: ZoneStatus.Obstacle
+    RESIGNED: ZoneStatus.Obstacle
+    RECENT_TRANSFER: ZoneStatus.Obstacle
+    UNHEALTHY: ZoneStatus.Obstacle
+    PARTITIONED: ZoneStatus.Obstacle
+    BUSY: ZoneStatus.Obstacle
+    ZONE_FIELD_NUMBER: _ClassVar[int]
+    LEADER_ZONE_FIELD_NUMBER: _ClassVar[int]
+    OBSTACLE_FIELD_NUMBER: _ClassVar[int]
+    NODE_ID_FIELD_NUMBER: _ClassVar[int]
+    SECONDS_FIELD_NUMBER: _ClassVar[int]
+    zone: str
+    leader_zone: str
+    obstacle: ZoneStatus.Obstacle
+    node_id: int
+    seconds: float
+    def __init__(self, zone: _Optional[str] = ..., leader_zone: _Optional[str] = ..., obstacle: _Optional[_Union[ZoneStatus.Obstacle, str]] = ..., node_id: _Optional[int] = ..., seconds: _Optional[float] = ...) -> None: ...
 
 class Installation(_message.Message):
     __slots__ = ("helm_release", "without_backup", "separate_jobs", "never_succeeded", "unsaved", "unpacked")

@@ -91,12 +91,45 @@ class Starts(_message.Message):
     def __init__(self, history: _Optional[int] = ..., number: _Optional[int] = ..., marks: _Optional[_Iterable[int]] = ..., inode: _Optional[int] = ..., times: _Optional[_Iterable[float]] = ..., stopped: _Optional[bool] = ..., planned: _Optional[_Iterable[float]] = ...) -> None: ...
 
 class PeerStatusNote(_message.Message):
-    __slots__ = ("disk_full", "applied_index")
+    __slots__ = ("disk_full", "applied_index", "zone_note")
     DISK_FULL_FIELD_NUMBER: _ClassVar[int]
     APPLIED_INDEX_FIELD_NUMBER: _ClassVar[int]
+    ZONE_NOTE_FIELD_NUMBER: _ClassVar[int]
     disk_full: bool
     applied_index: int
-    def __init__(self, disk_full: _Optional[bool] = ..., applied_index: _Optional[int] = ...) -> None: ...
+    zone_note: ZoneNote
+    def __init__(self, disk_full: _Optional[bool] = ..., applied_index: _Optional[int] = ..., zone_note: _Optional[_Union[ZoneNote, _Mapping]] = ...) -> None: ...
+
+class ZoneNote(_message.Message):
+    __slots__ = ("zone", "leader_zone", "disk_wait_seconds", "connected", "pauses")
+    class PausesEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: int
+        value: ZonePause
+        def __init__(self, key: _Optional[int] = ..., value: _Optional[_Union[ZonePause, _Mapping]] = ...) -> None: ...
+    ZONE_FIELD_NUMBER: _ClassVar[int]
+    LEADER_ZONE_FIELD_NUMBER: _ClassVar[int]
+    DISK_WAIT_SECONDS_FIELD_NUMBER: _ClassVar[int]
+    CONNECTED_FIELD_NUMBER: _ClassVar[int]
+    PAUSES_FIELD_NUMBER: _ClassVar[int]
+    zone: str
+    leader_zone: str
+    disk_wait_seconds: float
+    connected: _containers.RepeatedScalarFieldContainer[int]
+    pauses: _containers.MessageMap[int, ZonePause]
+    def __init__(self, zone: _Optional[str] = ..., leader_zone: _Optional[str] = ..., disk_wait_seconds: _Optional[float] = ..., connected: _Optional[_Iterable[int]] = ..., pauses: _Optional[_Mapping[int, ZonePause]] = ...) -> None: ...
+
+class ZonePause(_message.Message):
+    __slots__ = ("term", "number", "seconds")
+    TERM_FIELD_NUMBER: _ClassVar[int]
+    NUMBER_FIELD_NUMBER: _ClassVar[int]
+    SECONDS_FIELD_NUMBER: _ClassVar[int]
+    term: int
+    number: int
+    seconds: float
+    def __init__(self, term: _Optional[int] = ..., number: _Optional[int] = ..., seconds: _Optional[float] = ...) -> None: ...
 
 class RaftMessage(_message.Message):
     __slots__ = ("type", "from_node", "to_node", "term", "log_index", "log_term", "entries", "commit", "reject", "hint_index", "hint_term", "context", "transfer", "traces")

@@ -158,6 +158,7 @@ tolerations: []                  # tolerations of all pods
 priorityClassName: ""            # priority class of the nodes' pods
 affinity: {}                     # affinity of the nodes' pods; empty prefers one node per machine
 topologySpreadConstraints: []    # spread of the nodes' pods; empty prefers an even spread across zones
+leaderZone: ""                   # zone in which to keep the leader; empty lets it stay in any zone
 
 # Rejects `kubectl scale` to fewer voters, and explains how to scale down safely. Requires Kubernetes 1.30 and
 # permission for Helm to create a ValidatingAdmissionPolicy, which is cluster-scoped.

@@ -35,6 +35,7 @@ from .status import (
     is_voter,
     list_replies,
 )
+from .zone_findings import check_leader_zone
 
 #: A member is reported as lagging if it is behind by more than this many seconds or log entries.
 MAX_LAG_SECONDS = 10.0
@@ -97,6 +98,7 @@ def diagnose(statuses: Sequence[NodeStatus]) -> list[Finding]:
         *_check_contention(statuses),
         *check_databases(statuses),
         *check_jobs(statuses),
+        *check_leader_zone(statuses),
     ]
     return sorted(found, key=lambda finding: not finding.grave)
 

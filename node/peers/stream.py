@@ -6,11 +6,11 @@ Invalid messages are dropped during decoding, before they reach the Raft core.
 from __future__ import annotations
 
 import asyncio
+import copy
 import math
 import socket
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass
 from typing import Any, Protocol
 
 import grpc.aio
@@ -24,6 +24,7 @@ from raftstorage.node.peers.liveness import (
 )
 from raftstorage.node.raft.types import Entry, EntryKind, Message, MessageType
 from raftstorage.node.replica.admission import Amount
+from raftstorage.node.replica.peer_status import PeerStatus
 from raftstorage.node.rpc.server import cancel_tasks, wait_for_writer
 from raftstorage.proto import raft_pb2 as pb
 from raftstorage.proto.transport.calls import Call
@@ -143,15 +144,10 @@ def decode(wire: pb.RaftMessage, *, from_node: int, to_node: int) -> Message | N
     )
 
 
-@dataclass(frozen=True, slots=True)
-class PeerStatus:
-    """The status that a node periodically sends to its peers.
-
-    `disk_full` means that free space is below the reserve.
-    """
-
-    disk_full: bool
-    applied_index: int
+def _decode_status(wire: pb.PeerStatusNote) -> PeerStatus:
+    # The note is copied, because a reference to it would keep the whole batch in memory.
+    note = copy.deepcopy(wire.zone_note) if wire.HasField("zone_note") else None
+    return PeerStatus(wire.disk_full, wire.applied_index, note)
 
 
 class Outbox:
@@ -294,6 +290,10 @@ class Link:
             return True
         return self.outbox.put(message)
 
+    def expedite_status(self) -> None:
+        """Send this node's status with the next batch."""
+        self._status_due = 0.0
+
     async def run(self, stream: Call, *first: pb.PeerBatch) -> None:
         """Send the batches in `first`, then exchange messages until the stream ends or `closing` is set.
 
@@ -337,7 +337,7 @@ class Link:
         if batch.HasField("time"):
             self._handle_time(batch.time)
         if batch.HasField("status"):
-            self.status = PeerStatus(batch.status.disk_full, batch.status.applied_index)
+            self.status = _decode_status(batch.status)
             self._owner.on_status(self)
         messages = []
         for wire in (received := batch.messages[:]):
@@ -402,3 +402,5 @@ class Link:
             batch.status.SetInParent()  # mark the field as present, even if all values are zero
             batch.status.disk_full = note.disk_full
             batch.status.applied_index = note.applied_index
+            if note.zone_note is not None:
+                batch.status.zone_note.CopyFrom(note.zone_note)

@@ -41,10 +41,11 @@ from raftstorage.node.peers.handshake import (
 )
 from raftstorage.node.peers.health import PeerProblem, ProblemTracker
 from raftstorage.node.peers.liveness import probe_node
-from raftstorage.node.peers.stream import EOF, MAX_QUEUE_BYTES, MAX_QUEUE_MESSAGES, Link, PeerStatus, make_padding
+from raftstorage.node.peers.stream import EOF, MAX_QUEUE_BYTES, MAX_QUEUE_MESSAGES, Link, make_padding
 from raftstorage.node.raft.membership import Membership
 from raftstorage.node.raft.types import Message
 from raftstorage.node.replica.admission import Amount
+from raftstorage.node.replica.peer_status import PeerStatus
 from raftstorage.node.rpc.server import HELLO_TIMEOUT_SECONDS, cancel_tasks
 from raftstorage.node.rpc.tls import SECURITY
 from raftstorage.node.versions import VERSIONS, Versions
@@ -198,6 +199,7 @@ class PeerTransport(raft_pb2_grpc.PeersServicer):
     Args:
         receive: Called with the valid messages of each received batch.
         local_status: Returns this node's status, which is sent to the peers periodically.
+        on_peer_status: Called with a peer's id and each status that it sends.
         clock: Exchanges its time with the peers.
         on_accepted: Called on the event loop with the peer of every new link. Exceptions are logged.
         on_refused: Called when a peer refuses this node, once per reason. Exceptions are logged.
@@ -216,6 +218,7 @@ class PeerTransport(raft_pb2_grpc.PeersServicer):
         membership: Callable[[], Membership] = Membership,
         on_handshake: Callable[[pb.PeerHello], None] = lambda hello: None,
         local_status: Callable[[], PeerStatus] | None = None,
+        on_peer_status: Callable[[int, PeerStatus], None] = lambda peer, status: None,
         clock: ClusterClock | None = None,
         on_accepted: Callable[[PeerInfo], None] = lambda peer: None,
         on_refused: Callable[[PeerProblem], None] = lambda problem: None,
@@ -231,6 +234,7 @@ class PeerTransport(raft_pb2_grpc.PeersServicer):
         self._node_id = identity.node_id
         self._metrics = metrics
         self._local_status = local_status
+        self._on_peer_status = on_peer_status
         self._clock = clock
         #: The connected peers that have reported a full disk.
         self.disk_full_peers: set[int] = set()
@@ -369,6 +373,14 @@ class PeerTransport(raft_pb2_grpc.PeersServicer):
         """Return whether there is a link to the peer on which data arrives. Thread-safe."""
         link = self._links.get(peer)
         return link is not None and not link.is_silent
+
+    def list_connected(self) -> list[int]:
+        return [peer for peer in self._links if self.is_connected(peer)]
+
+    def expedite_status(self) -> None:
+        """Send this node's status with the next message to each peer."""
+        for link in self._links.values():
+            link.expedite_status()
 
     def has_space(self, peer: int) -> bool | None:
         """Return whether the peer's disk has space, or None if the peer is disconnected or has not reported it."""
@@ -552,6 +564,8 @@ class PeerTransport(raft_pb2_grpc.PeersServicer):
             self.disk_full_peers.add(link.peer.node_id)
         else:
             self.disk_full_peers.discard(link.peer.node_id)
+        if link.status is not None:
+            self._on_peer_status(link.peer.node_id, link.status)
 
     def on_invalid_message(self, link: Link) -> None:
         text = "sends messages that are invalid or do not belong to this stream"

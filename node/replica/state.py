@@ -224,6 +224,16 @@ class DriverView(Listeners):
         return self._core.commit_index > self._core.log.stable
 
     @property
+    def is_disk_stalled(self) -> bool:
+        """See `RaftCore.is_disk_stalled`."""
+        return self._core.is_disk_stalled
+
+    @property
+    def is_transferring(self) -> bool:
+        """Whether this node is transferring its leadership."""
+        return bool(self._core.transferring_to)
+
+    @property
     def uncommitted_seconds(self) -> float:
         """The age of the oldest log entry that is not committed and applied yet, or 0 if there is none."""
         return self._uncommitted.seconds if self.last_index > self.applied_index else 0.0
@@ -293,6 +303,11 @@ class DriverView(Listeners):
         """
         follower = self._core.peers.get(node) if self._core.role is Role.LEADER else None
         return follower is not None and follower.silent_ticks * self.tick_seconds > UNRESPONSIVE_SECONDS
+
+    def is_peer_live(self, node: int) -> bool:
+        """Return whether this node is the leader, and follower `node` has responded within an election timeout."""
+        follower = self._core.peers.get(node)
+        return follower is not None and follower.is_live(self.config.election_ticks)
 
     def transfer_candidates(self, connected: Callable[[int], bool]) -> dict[int, int]:
         """Return the connected voters that could take over leadership, each with its match index.

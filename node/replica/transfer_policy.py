@@ -5,17 +5,25 @@ The first reason that applies decides:
 1. A full disk. The leader rejects writes, so any voter with space is better.
 2. A slow disk. A leader responds to a commit only after its own sync, so its disk delays every commit even if the
    followers form a fast majority.
+3. The zone. A leader outside its preferred zone hands over to a healthy voter in that zone.
+
+A transfer for the zone must not start a cycle. Its target prefers the same zone, and so stays the leader. The
+target has no disk for which it would hand over again. Whatever else takes leadership out of the zone, `ZonePauses`
+delays its return.
 """
 
 from __future__ import annotations
 
 import enum
 from collections.abc import Collection, Mapping, Set
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from math import inf
 from typing import NamedTuple
 
 from raftstorage.node.raft.quorum import has_quorum
+from raftstorage.node.replica.zone_pauses import ALL_NODES, ZonePauses
+from raftstorage.proto.admin_pb2 import ZoneStatus
+from raftstorage.proto.raft_pb2 import ZoneNote
 
 #: The time between two attempts to leave a full disk. The first applies if the target reports free space, and the
 #: second if the target's free space is unknown.
@@ -27,6 +35,29 @@ MIN_SLOW_SECONDS, SLOW_FACTOR = 0.2, 4
 MIN_SLOW_INTERVALS, FAST_WEIGHT = 10, 2
 #: The minimum time between two transfers for one node's slow disk, in case an unknown load follows the leader.
 SLOW_PAUSE_SECONDS = 600.0
+#: A voter is not chosen for its zone if its writes take MIN_SLOW_SECONDS, and this many times as long as the
+#: leader's. The factor is below SLOW_FACTOR, so that a borderline disk does not get leadership and return it.
+ZONE_SLOW_FACTOR = 2
+
+
+@dataclass(frozen=True, slots=True)
+class ZoneSettings:
+    """A node's `--zone` and `--leader-zone`. Only the simulator changes the other fields.
+
+    Attributes:
+        healthy_intervals: For how many consecutive intervals a voter must be healthy before it is chosen.
+        pause_seconds: The length of each of the `ZonePauses`.
+    """
+
+    zone: str = ""
+    leader_zone: str = ""
+    healthy_intervals: int = 30
+    pause_seconds: float = 600.0
+
+    @property
+    def is_outside(self) -> bool:
+        """Whether the node prefers a leader in another zone than its own."""
+        return self.leader_zone not in ("", self.zone)
 
 
 class Reason(enum.Enum):
@@ -34,6 +65,7 @@ class Reason(enum.Enum):
 
     FULL_DISK = "this node's disk is nearly full"
     SLOW_DISK = "this node's disk is much slower"
+    ZONE = "that node is in the zone that --leader-zone names"
 
 
 class Transfer(NamedTuple):
@@ -51,12 +83,16 @@ class Voter:
         wait: The longest wait for an acknowledgement, in seconds.
         is_current: Whether the voter has stored what the leader had applied when the interval began. A voter that
             is catching up acknowledges quickly, but a transfer to it would block commits and time out.
+        is_responsive: Whether the voter was connected and responded throughout the interval.
+        has_applied: Like `is_current`, but for applying. A new leader accepts no commits until it has caught up.
     """
 
     match_index: int = 0
     has_space: bool | None = True
     wait: float = 0.0
     is_current: bool = True
+    is_responsive: bool = True
+    has_applied: bool = True
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,6 +108,9 @@ class Interval:
         has_commits: Whether any entry was applied.
         is_job_running: Whether an upkeep job may be loading the leader's disk. The next leader would restart the
             job, and become slow in turn.
+        is_busy: Whether a pack, a membership change or another transfer is in progress.
+        zone_notes: The latest note of each other voter that has sent one, even if it is disconnected now.
+        disk_wait: The leader's own `ZoneNote.disk_wait_seconds`.
     """
 
     voters: Mapping[int, Voter]
@@ -80,27 +119,80 @@ class Interval:
     own_wait: float = 0.0
     has_commits: bool = True
     is_job_running: bool = False
+    is_busy: bool = False
+    zone_notes: Mapping[int, ZoneNote] = field(default_factory=dict)
+    disk_wait: float = 0.0
 
 
 class TransferPolicy:
     """One node's policy. Times are seconds on the node's monotonic clock."""
 
-    def __init__(self) -> None:
+    def __init__(self, node_id: int, zones: ZoneSettings) -> None:
+        self.pauses = ZonePauses(zones.pause_seconds)
+        self._node_id = node_id
+        self._zones = zones
         self._slow_intervals = 0
+        self._healthy_intervals: dict[int, int] = {}  # by voter
         self._last_full_transfer = self._last_slow_transfer = -inf
 
     def reset(self) -> None:
         """Forget the intervals, because the node's role has changed."""
-        self._slow_intervals = 0
+        self._slow_intervals, self._healthy_intervals = 0, {}
 
-    def decide(self, seen: Interval, now: float) -> Transfer | None:
-        """Record an interval in which this node led, and return the transfer to start now, if any."""
+    def record_resignation(self, term: int, now: float) -> None:
+        """Record that this node gives up leading in `term`, for its disk or on an operator's order."""
+        self.pauses.begin(self._node_id, term, now)
+
+    def decide(self, seen: Interval, term: int, now: float) -> Transfer | None:
+        """Record an interval in which this node led in `term`, and return the transfer to start now, if any."""
         if seen.is_disk_full:
             self.reset()
             target, reason = self._choose_for_full_disk(seen, now), Reason.FULL_DISK
         else:
             target, reason = self._choose_for_slow_disk(seen, now), Reason.SLOW_DISK
-        return Transfer(target, reason) if target else None
+        if target:
+            self.record_resignation(term, now)
+            return Transfer(target, reason)
+        if seen.is_disk_full or not self._zones.is_outside:
+            return None
+        self._healthy_intervals = {
+            node: self._healthy_intervals.get(node, 0) + 1 for node in seen.voters if _is_healthy(node, seen)
+        }
+        status = self.assess_zone(seen, now)
+        if status.obstacle != ZoneStatus.NONE:
+            return None
+        self.pauses.begin(ALL_NODES, term, now)  # also if the transfer fails, because each attempt delays commits
+        return Transfer(status.node_id, Reason.ZONE)
+
+    def assess_zone(self, seen: Interval, now: float) -> ZoneStatus:
+        """Return the voter to which a leader outside its zone can hand over, or else the obstacle.
+
+        An obstacle that needs an operator comes before one that passes.
+        """
+        wanted, notes = self._zones.leader_zone, seen.zone_notes
+        in_zone = sorted(node for node, note in notes.items() if note.zone == wanted)
+        if not in_zone:
+            unknown = {node for voters in seen.voter_sets for node in voters} - notes.keys() - {self._node_id}
+            obstacle = ZoneStatus.UNKNOWN_ZONE if unknown else ZoneStatus.NO_VOTER
+            return ZoneStatus(obstacle=obstacle, node_id=min(unknown, default=0))
+        if not (willing := [node for node in in_zone if notes[node].leader_zone == wanted]):
+            return ZoneStatus(obstacle=ZoneStatus.OTHER_OPTION, node_id=in_zone[0])
+        waits = {node: self.pauses.remaining_seconds(node, now) for node in willing}
+        if not (allowed := [node for node in willing if not waits[node]]):
+            first = min(willing, key=waits.__getitem__)
+            return ZoneStatus(obstacle=ZoneStatus.RESIGNED, node_id=first, seconds=waits[first])
+        if seconds := self.pauses.remaining_seconds(ALL_NODES, now):
+            return ZoneStatus(obstacle=ZoneStatus.RECENT_TRANSFER, seconds=seconds)
+        needed = self._zones.healthy_intervals
+        if not (ready := [node for node in allowed if self._healthy_intervals.get(node, 0) >= needed]):
+            return ZoneStatus(obstacle=ZoneStatus.UNHEALTHY, node_id=allowed[0])
+        # A target that misses one of this leader's voters could lose the election, or leave that voter behind.
+        followers = {node for node, voter in seen.voters.items() if voter.is_responsive}
+        if not (targets := [node for node in ready if followers <= {node, *notes[node].connected}]):
+            return ZoneStatus(obstacle=ZoneStatus.PARTITIONED, node_id=ready[0])
+        if seen.is_job_running or seen.is_busy:
+            return ZoneStatus(obstacle=ZoneStatus.BUSY)
+        return ZoneStatus(node_id=targets[0])
 
     def _choose_for_full_disk(self, seen: Interval, now: float) -> int:
         """Prefer voters that report space to voters that have reported nothing, and then the longest log."""
@@ -128,3 +220,14 @@ class TransferPolicy:
         elif seen.has_commits:
             self._slow_intervals = max(0, self._slow_intervals - FAST_WEIGHT)
         return 0
+
+
+def _is_healthy(node: int, seen: Interval) -> bool:
+    """Return whether a voter could have led during the interval.
+
+    The voter reports the speed of its own disk, because a distant leader waits long for every acknowledgement.
+    """
+    voter, note = seen.voters[node], seen.zone_notes.get(node)
+    if note is None or note.disk_wait_seconds >= max(MIN_SLOW_SECONDS, ZONE_SLOW_FACTOR * seen.disk_wait):
+        return False
+    return bool(voter.has_space) and voter.is_responsive and voter.is_current and voter.has_applied

@@ -8,23 +8,33 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable
+from collections import deque
+from collections.abc import Callable, Iterable
 from typing import Protocol
 
 from raftstorage.node.datadir.disk_space import DiskWatcher, SpaceLevel
-from raftstorage.node.raft.types import Role
+from raftstorage.node.raft.types import Role, RoleChange
 from raftstorage.node.replica.driver import Driver
-from raftstorage.node.replica.transfer_policy import Interval, TransferPolicy, Voter
+from raftstorage.node.replica.peer_status import PeerStatus
+from raftstorage.node.replica.transfer_policy import Interval, Reason, TransferPolicy, Voter, ZoneSettings
+from raftstorage.proto.admin_pb2 import ZoneStatus
+from raftstorage.proto.raft_pb2 import ZoneNote
 
 log = logging.getLogger(__name__)
 
 INTERVAL_SECONDS = 1.0
+#: A node reports its disk as slow only if it was slow in this many consecutive intervals with writes.
+DISK_WAIT_INTERVALS = 3
 
 
 class PeerReports(Protocol):
-    """What a node has heard from the other nodes."""
+    """The exchange of status with the other nodes."""
 
     def is_connected(self, peer: int, /) -> bool: ...
+    def list_connected(self) -> Iterable[int]: ...
+
+    def expedite_status(self) -> None:
+        """Send this node's status with the next message to each peer."""
 
     def has_space(self, peer: int, /) -> bool | None:
         """Return the peer's latest report, or None if the peer is disconnected or has sent none."""
@@ -38,39 +48,109 @@ class TransferWatcher:
     """
 
     def __init__(
-        self, driver: Driver, disk: DiskWatcher, peers: PeerReports, is_job_running: Callable[[], bool]
+        self,
+        driver: Driver,
+        disk: DiskWatcher,
+        peers: PeerReports,
+        zones: ZoneSettings,
+        is_job_running: Callable[[], bool],
     ) -> None:
         self._driver = driver
         self._disk = disk
         self._peers = peers
+        self._zones = zones
         self._is_job_running = is_job_running
-        self._policy = TransferPolicy()
+        self._policy = TransferPolicy(driver.node_id, zones)
+        self._statuses: dict[int, PeerStatus] = {}  # the latest of each member, also after it has disconnected
+        self._disk_waits = deque([0.0], DISK_WAIT_INTERVALS)
+        self._note = ZoneNote(zone=zones.zone, leader_zone=zones.leader_zone)
         self._begin_interval(0.0)
-        driver.on_role.append(lambda change: self._policy.reset())
+        driver.on_role.append(self._on_role_change)
         driver.on_tick.append(self._sample)
         disk.on_shortage.append(self._leave_full_disk)
 
+    def local_status(self) -> PeerStatus:
+        """Return the status to send to the peers."""
+        return PeerStatus(self._disk.level is not SpaceLevel.AMPLE, self._driver.applied_index, self._note)
+
+    def record_status(self, peer: int, status: PeerStatus) -> None:
+        """Record a peer's status when it arrives."""
+        if self._driver.membership.member(peer) is not None:
+            self._statuses[peer] = status
+        if status.zone_note is not None and status.zone_note.pauses:
+            self._policy.pauses.merge(status.zone_note.pauses, _now())
+
+    def record_order(self, to_node: int) -> None:
+        """Record an operator's order, just before it is passed to `Driver.transfer_leader`."""
+        driver = self._driver
+        others = driver.membership.voters - {driver.node_id}
+        if driver.role is Role.LEADER and (to_node in others if to_node else others):
+            self._record_resignation(_now())
+
+    def describe_zone(self) -> ZoneStatus:
+        """Return the node's zones and, if it leads outside the preferred zone, the reason."""
+        status, zones = ZoneStatus(), self._zones
+        if zones.is_outside and self._driver.role is Role.LEADER:
+            status = self._policy.assess_zone(self._observe(), _now())
+        status.zone, status.leader_zone = zones.zone, zones.leader_zone
+        return status
+
+    def _on_role_change(self, change: RoleChange) -> None:
+        self._policy.reset()
+        if change.role is Role.LEADER:
+            self._begin_interval(_now())
+
     def _begin_interval(self, now: float) -> None:
         self._began, self._applied_index = now, self._driver.applied_index
-        self._own_wait = 0.0
+        self._disk_wait = self._own_wait = 0.0
         self._peer_waits: dict[int, float] = {}
+        self._unresponsive: set[int] = set()
 
     def _sample(self, now: float) -> None:
-        driver, waits = self._driver, self._peer_waits
-        if driver.role is not Role.LEADER:
+        driver = self._driver
+        self._disk_wait = max(self._disk_wait, driver.stall_seconds(driver.node_id))
+        if driver.role is Role.LEADER:
+            self._sample_as_leader(now)
+        if now - self._began < INTERVAL_SECONDS:
             return
+        if self._disk_wait or driver.applied_index > self._applied_index:  # an idle disk shows nothing
+            self._disk_waits.append(self._disk_wait)
+        self._update_note(now)
+        if driver.role is Role.LEADER and not self._is_disk_full and (target := self._decide(now)):
+            driver.start_transfer(target)
+        self._begin_interval(now)
+
+    def _sample_as_leader(self, now: float) -> None:
+        driver, waits = self._driver, self._peer_waits
         if driver.is_disk_behind:
             self._own_wait = max(self._own_wait, driver.stall_seconds(driver.node_id))
         for node in driver.membership.voters - {driver.node_id}:
             waits[node] = max(waits.get(node, 0.0), driver.stall_seconds(node))
-        if now - self._began < INTERVAL_SECONDS:
-            return
-        if not self._is_disk_full and (target := self._decide(now)):
-            driver.start_transfer(target)
-        self._begin_interval(now)
+            if not (driver.is_peer_live(node) and self._peers.is_connected(node)):
+                self._unresponsive.add(node)
+        if driver.is_transferring and driver.is_disk_stalled:  # the Raft core has started this transfer
+            self._record_resignation(now)
+
+    def _record_resignation(self, now: float) -> None:
+        self._policy.record_resignation(self._driver.term, now)
+        self._announce_pause(now)
+
+    def _announce_pause(self, now: float) -> None:
+        """Let a new pause reach the successor with the order to take over, because this node may stop next."""
+        self._update_note(now)
+        self._peers.expedite_status()
+
+    def _update_note(self, now: float) -> None:
+        self._note = ZoneNote(
+            zone=self._zones.zone,
+            leader_zone=self._zones.leader_zone,
+            disk_wait_seconds=min(self._disk_waits),
+            connected=self._peers.list_connected(),
+            pauses=self._policy.pauses.encode(now),
+        )
 
     async def _leave_full_disk(self) -> None:
-        if self._driver.role is Role.LEADER and (target := self._decide(asyncio.get_running_loop().time())):
+        if self._driver.role is Role.LEADER and (target := self._decide(_now())):
             try:
                 await self._driver.transfer_leader(target)
             except Exception as error:
@@ -83,20 +163,31 @@ class TransferWatcher:
 
     def _decide(self, now: float) -> int:
         """Return the voter to transfer leadership to, or 0."""
+        if (transfer := self._policy.decide(self._observe(), self._driver.term, now)) is None:
+            return 0
+        self._announce_pause(now)
+        severity = logging.INFO if transfer.reason is Reason.ZONE else logging.WARNING
+        log.log(severity, "transferring leadership to node %d because %s", transfer.target, transfer.reason.value)
+        return transfer.target
+
+    def _observe(self) -> Interval:
         driver = self._driver
         matches = driver.transfer_candidates(self._peers.is_connected)
-        seen = Interval(
+        return Interval(
             {node: self._observe_voter(node, match) for node, match in matches.items()},
             driver.quorum_voter_sets(),
             is_disk_full=self._is_disk_full,
             own_wait=self._own_wait,
             has_commits=driver.applied_index > self._applied_index,
             is_job_running=self._is_job_running(),
+            is_busy=self._zones.is_outside and self._is_busy(),
+            zone_notes={
+                node: status.zone_note
+                for node, status in self._statuses.items()
+                if status.zone_note is not None and node in driver.membership.voters
+            },
+            disk_wait=min(self._disk_waits),
         )
-        if (transfer := self._policy.decide(seen, now)) is None:
-            return 0
-        log.warning("transferring leadership to node %d because %s", transfer.target, transfer.reason.value)
-        return transfer.target
 
     def _observe_voter(self, node: int, match_index: int) -> Voter:
         return Voter(
@@ -105,4 +196,17 @@ class TransferWatcher:
             # A wait of less than a tick cannot be measured, and so counts as one tick.
             wait=max(self._peer_waits.get(node, 0.0), self._driver.tick_seconds),
             is_current=match_index >= self._applied_index,
+            is_responsive=node not in self._unresponsive,
+            has_applied=node in self._statuses and self._statuses[node].applied_index >= self._applied_index,
         )
+
+    def _is_busy(self) -> bool:
+        driver = self._driver
+        if driver.is_transferring or driver.membership.is_joint or driver.membership_index > driver.commit_index:
+            return True
+        engines = driver.databases.engines.values()
+        return any(engine.packs.pack_state().phase not in ("", "done") for engine in engines)
+
+
+def _now() -> float:
+    return asyncio.get_running_loop().time()

@@ -142,7 +142,11 @@ def transfer_leader(
     as_json: JsonOption = False,
     timeout: _Timeout = 10.0,
 ) -> None:
-    """Transfer leadership to another voter."""
+    """Transfer leadership to another voter.
+
+    With the node option --leader-zone, leadership may return to the old leader after ten minutes. To keep it away
+    for longer, restart that node without the option.
+    """
     request = pb.TransferLeaderRequest(to_node=to)
     reply = members.call_leader(split_location(addresses)[0], timeout, "TransferLeader", request)
     if as_json:

@@ -261,6 +261,10 @@ class NodeConfig:
         Group.PROGRAMS, "TEXT", "",
         "With --await-restore, the --source of the awaited restore, so that `status` reports the data of another.",
     )
+    leader_zone: str = _option(
+        Group.CLUSTER, "NAME", "",
+        "Keep the leader in this --zone while a voter there is healthy. Give all voters the same value.",
+    )
 
 
 @dataclass(frozen=True)

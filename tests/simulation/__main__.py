@@ -28,6 +28,7 @@ from tests.simulation.restores import RESTORE_SCENARIO
 from tests.simulation.shrink import describe_run, shrink
 from tests.simulation.simulation import Plan, Result, Simulation
 from tests.simulation.witnesses import WITNESS_SCENARIO
+from tests.simulation.zones import ZONE_SCENARIO
 
 console = Console()
 
@@ -51,7 +52,7 @@ def main(
     if mutant and mutant not in BY_NAME:
         raise typer.BadParameter(f"choose from: {', '.join(BY_NAME)}", param_hint="--mutant")
     plans = RESTORE_SCENARIO, DATABASES_SCENARIO, FLOOD_SCENARIO, WITNESS_SCENARIO, RESERVATION_SCENARIO
-    kinds = sorted([*KINDS, *SCENARIOS, *plans, OUTAGE_SCENARIO, CARRIED_SCENARIO])
+    kinds = sorted([*KINDS, *SCENARIOS, *plans, OUTAGE_SCENARIO, CARRIED_SCENARIO, ZONE_SCENARIO])
     if only and not set(only) <= set(kinds):
         raise typer.BadParameter(f"choose from: {', '.join(kinds)}", param_hint="--only")
     numbers = range(start, start + seeds)

@@ -11,13 +11,13 @@ from collections.abc import Awaitable, Callable, Iterable, Sequence
 from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
-from raftstorage.node.datadir.disk_space import SpaceLevel
 from raftstorage.node.peers import stream
 from raftstorage.node.peers.clock import ClusterClock
 from raftstorage.node.peers.handshake import PeerInfo
 from raftstorage.node.peers.liveness import KEEPALIVE_SECONDS
-from raftstorage.node.peers.stream import Link, PeerStatus
+from raftstorage.node.peers.stream import Link
 from raftstorage.node.raft.types import Message
+from raftstorage.node.replica.peer_status import PeerStatus
 from raftstorage.proto import raft_pb2 as pb
 
 if TYPE_CHECKING:
@@ -131,7 +131,7 @@ class SimLinks:
             PeerInfo(peer_id, "", "", 1, "", 1, keepalive_seconds=KEEPALIVE_SECONDS),
             node.id,
             self,
-            lambda: PeerStatus(node.disk.level is not SpaceLevel.AMPLE, node.driver.applied_index),
+            node.transfers.local_status,
             self.clock,
             dialled=node.id < peer_id,
         )
@@ -144,7 +144,7 @@ class SimLinks:
     def receive(self, messages: Sequence[Message]) -> None:
         for message in messages:
             status = self._links[message.from_node].status if message.from_node in self._links else None
-            self._node.receive(message, status is None or not status.disk_full)
+            self._node.receive(message, status or PeerStatus(False, 0))
 
     async def probe(self, link: Link) -> bool:
         return await self._connect(link.peer.node_id) is not None

@@ -17,6 +17,7 @@ import grpc
 from raftstorage.client.cluster.streams.session import EOF
 from raftstorage.node.peers.stream import decode, encode
 from raftstorage.node.raft.types import Message
+from raftstorage.node.replica.peer_status import PeerStatus
 from raftstorage.proto import raft_pb2 as raft_pb
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.transport.relay import Route
@@ -52,7 +53,7 @@ class Host(Protocol):
     address: str
     loop: SimLoop | None
 
-    def receive(self, message: Message, has_room: bool) -> None: ...
+    def receive(self, message: Message, status: PeerStatus) -> None: ...
     async def serve(self, requests: AsyncIterator[pb.RequestBatch], context: Any) -> None: ...
     async def serve_snapshot(self, receiver: int, request: raft_pb.SnapshotRequest, context: Any) -> None: ...
 
@@ -100,16 +101,16 @@ class Network:
 
     # ---- messages between nodes -----------------------------------------------------------------------
 
-    def send(self, message: Message, has_room: bool) -> None:
-        """Send a Raft message. `has_room` is the sender's report of whether it has free disk space."""
+    def send(self, message: Message, status: PeerStatus) -> None:
+        """Send a Raft message with the sender's status."""
         rng, conditions = self._rng, self.conditions
         copies = 2 if rng.random() < conditions.repeat else 1
         wire = encode(message)
         for _ in range(copies):
             if rng.random() >= conditions.loss:
-                self._world.after(self.delay(), lambda: self._deliver(message, wire, has_room))
+                self._world.after(self.delay(), lambda: self._deliver(message, wire, status))
 
-    def _deliver(self, message: Message, wire: Any, has_room: bool) -> None:
+    def _deliver(self, message: Message, wire: Any, status: PeerStatus) -> None:
         a, b = message.from_node, message.to_node
         host = self.hosts.get(b)
         if host is None or host.loop is None or (f"n{a}", f"n{b}") in self.cuts:
@@ -121,7 +122,7 @@ class Network:
                 f"{a}->{b} {NAMES[message.type]} t{message.term} {message.log_index}/{message.log_term}"
                 f" +{len(message.entries)} c{message.commit}{' refused' if message.reject else ''}"
             )
-        host.loop.call_soon(host.receive, arrived, has_room)
+        host.loop.call_soon(host.receive, arrived, status)
 
     # ---- snapshots ------------------------------------------------------------------------------------
 

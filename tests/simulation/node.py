@@ -12,7 +12,7 @@ from types import SimpleNamespace
 from typing import Any, NoReturn, TypeVar
 
 from raftstorage.node.assembly import Environment, NodeComponents, Replication, Settings
-from raftstorage.node.datadir.disk_space import DiskUsage, SpaceLevel
+from raftstorage.node.datadir.disk_space import DiskUsage
 from raftstorage.node.datadir.identity import NodeIdentity
 from raftstorage.node.datadir.startup import DurableState, recover_state, skip_terms
 from raftstorage.node.engine.addressing import command_prefix, database_number
@@ -35,7 +35,9 @@ from raftstorage.node.raft.types import (
 from raftstorage.node.replica.admission import AdmissionLimits
 from raftstorage.node.replica.database import DatabaseDriver
 from raftstorage.node.replica.driver import Driver
+from raftstorage.node.replica.peer_status import PeerStatus
 from raftstorage.node.replica.snapshots import snapshot_activator
+from raftstorage.node.replica.transfer_policy import ZoneSettings
 from raftstorage.node.service.handshake import ReadShare
 from raftstorage.node.service.router import StorageRouter
 from raftstorage.node.service.storage import StorageService
@@ -170,6 +172,7 @@ class SimNode:
         self._message_entries = world.random("messages").choice(MESSAGE_ENTRIES)
         self.heartbeat_ticks = 1
         self.assigns_timeline_id = False
+        self.zones = ZoneSettings()
         self._identity = NodeIdentity("ab" * 16, node_id, members)
         network.hosts[node_id] = self
 
@@ -239,7 +242,7 @@ class SimNode:
             skip_terms(wal)
         self._peers, self.disk_full_peers = {}, set()
         parts = self._assemble(durable)
-        self.driver, self.disk = parts.driver, parts.disk
+        self.driver, self.disk, self.transfers = parts.driver, parts.disk, parts.transfers
         self._snapshot_service = SnapshotService(parts.snapshots)
         self.links = SimLinks(self, self._wall_clock) if self.network.has_links else None
         self.service = parts.add_storage(self._new_service, is_copy=restored)
@@ -268,6 +271,7 @@ class SimNode:
             log_keep_seconds=1e9,
             compaction_interval_seconds=COMPACTION_INTERVAL_SECONDS,
             disk_reserve_bytes=RESERVE,
+            zones=self.zones,
         )
         names = self.world.random(f"names {self.id} {self.incarnation}")
         environment = Environment(
@@ -439,7 +443,7 @@ class SimNode:
             self.crash_point("within a run of fragments")
         self._checker.on_send(message)
         if self.links is None:
-            self.network.send(message, self.disk.level is SpaceLevel.AMPLE)
+            self.network.send(message, self.transfers.local_status())
         else:
             self.links.send(message)
         self.crash_point("after send")
@@ -481,10 +485,11 @@ class SimNode:
 
     # ---- Host ------------------------------------------------------------------------------------------
 
-    def receive(self, message: Message, has_room: bool) -> None:
+    def receive(self, message: Message, status: PeerStatus) -> None:
         if self.loop is not None:
-            self._peers[message.from_node] = Peer(self.world.now, has_room)
-            (self.disk_full_peers.discard if has_room else self.disk_full_peers.add)(message.from_node)
+            self._peers[message.from_node] = Peer(self.world.now, not status.disk_full)
+            (self.disk_full_peers.add if status.disk_full else self.disk_full_peers.discard)(message.from_node)
+            self.transfers.record_status(message.from_node, status)
             self.driver.receive([message])
 
     def is_connected(self, node: int) -> bool:
@@ -492,6 +497,18 @@ class SimNode:
         if self.links is not None:
             return self.links.is_connected(node) and node in self._peers
         return node in self._peers and self.world.now - self._peers[node].last_seen < PEER_TIMEOUT_SECONDS
+
+    def list_connected(self) -> list[int]:
+        """Return the peers to which a real node would have a link. Simulated followers exchange no messages."""
+        is_cut = self.network.is_cut
+        return [
+            node
+            for node, host in self.network.hosts.items()
+            if host.loop is not None and not (is_cut(self.name, host.name) or is_cut(host.name, self.name))
+        ]
+
+    def expedite_status(self) -> None:
+        """Do nothing, because every datagram carries the status."""
 
     def has_space(self, node: int) -> bool | None:
         return self._peers[node].has_room if self.is_connected(node) else None

@@ -15,6 +15,7 @@ def transfer_leadership(node: SimNode) -> None:
 
 
 async def _transfer_leadership(node: SimNode) -> None:
+    node.transfers.record_order(0)
     try:
         await node.driver.transfer_leader()
     except (NotLeader, LookupError, TimeoutError) as error:

@@ -21,6 +21,7 @@ from raftstorage.node.peers.health import PeerProblem, is_rejected_by_cluster
 from raftstorage.node.process.runtime import EXIT_DIRECTORY
 from raftstorage.node.raft.membership import Member
 from raftstorage.node.raft.types import Message
+from raftstorage.node.replica.peer_status import PeerStatus
 from raftstorage.node.service.admin.service import AdminService, StatusSources
 from raftstorage.node.versions import VERSIONS
 
@@ -97,7 +98,7 @@ class PodNode(SimNode):
             raise Exit(EXIT_DIRECTORY)
         super()._fatal(error)
 
-    def receive(self, message: Message, has_room: bool) -> None:
+    def receive(self, message: Message, status: PeerStatus) -> None:
         sender = self.network.hosts[message.from_node]
         assert isinstance(sender, PodNode)
         if self.loop is None or sender._refuses(self):
@@ -107,7 +108,7 @@ class PodNode(SimNode):
             return
         if message.from_node not in self._peers:
             self.members.record_member_info(sender._me)
-        super().receive(message, has_room)
+        super().receive(message, status)
 
     def on_rejected(self, by: PodNode) -> None:
         """Record a rejected handshake. Like `Node`, exit when enough peers have rejected this node."""

@@ -36,6 +36,7 @@ from tests.simulation.tenant import Tenant
 from tests.simulation.witnesses import WITNESS_SCENARIO, WITNESS_SHARE, WitnessClient, draw_witness_faults
 from tests.simulation.workload import Workload
 from tests.simulation.world import SimLoop, Violation, World
+from tests.simulation.zones import ZONE_FAULTS, ZONE_SCENARIO, check_transfers_end, draw_zones, has_leader_zone
 
 #: Time limit for the cluster to recover after the faults have ended, in simulated seconds.
 RECOVERY_TIMEOUT_SECONDS = 30.0
@@ -76,6 +77,7 @@ class Plan:
     has_witnesses: bool = False  # whether the read barriers on direct streams use witnesses
     polls_barriers: bool = False  # whether such clients also run barriers between and during their transactions
     outage: str = ""  # a key of OUTAGES, which replaces the faults and the workload
+    has_leader_zone: bool = False  # whether most nodes have the option --leader-zone
 
     @classmethod
     def draw(cls, seed: int | str, only: Sequence[str] = ()) -> Plan:
@@ -104,7 +106,13 @@ class Plan:
             faults = tuple(draw_faults(rng, range(1, 4), 5.0, kinds))
             plan = cls(str(seed), 3, 3, 5.0, 0.1, NetworkConditions(), faults, hosting=HostingPlan(("shop",)))
             return replace(plan, blobs=0.8, carries_blobs=True)
+        if ZONE_SCENARIO in only:
+            nodes = rng.choice((3, 3, 5))
+            faults = tuple(draw_faults(rng, range(1, nodes + 1), 15.0, ZONE_FAULTS))
+            return cls(str(seed), nodes, 2, 15.0, 0.5, NetworkConditions(), faults, has_leader_zone=True)
         plan = cls._draw_default_database(seed, [kind for kind in only if kind != DATABASES_SCENARIO])
+        if not only and plan.backup is None and has_leader_zone(seed):
+            plan = replace(plan, has_leader_zone=True)
         if not only and plan.blobs and World(str(seed)).random("carry").random() < CARRIED_SHARE:
             plan = replace(plan, carries_blobs=True)
         if not only and World(str(seed)).random("witnesses").random() < WITNESS_SHARE:
@@ -260,6 +268,7 @@ class Simulation:
     def _node(self, node_id: int, address: str, members: dict[int, str]) -> SimNode:
         node = SimNode(node_id, address, self.world, self.network, members, self.checker)
         node.heartbeat_ticks = self.plan.heartbeat_ticks
+        node.zones = draw_zones(self.world, node_id, has_leader_zone=self.plan.has_leader_zone)
         node.assigns_timeline_id = self.plan.backup is not None and self.plan.backup.has_timeline_id
         if self.plan.hosting is not None and self.plan.hosting.has_busy_neighbour:
             node.retention = FLOOD_RETENTION
@@ -357,6 +366,9 @@ class Simulation:
             world.run(world.now + RECOVERY_TIMEOUT_SECONDS, lambda: copy.finished)
             if not copy.finished:
                 raise Violation("the subscriber does not catch up after the faults")
+        if plan.has_leader_zone:
+            self._await_convergence()
+            check_transfers_end(world, self._healthy_members())
         if self.limits.checks_full_disks:
             self._await_convergence()
             healthy = {node.id: node for node in self._healthy_members()}

@@ -25,6 +25,7 @@ from tests.simulation.invariants import InvariantChecker
 from tests.simulation.node import SimNode
 from tests.simulation.simulation import Plan, Result, Simulation
 from tests.simulation.witnesses import WITNESS_SCENARIO
+from tests.simulation.zones import ZONE_SCENARIO
 
 SEED_COUNT = 50
 #: This number of seeds includes several that plan a crash at each point.
@@ -123,6 +124,7 @@ def test_every_guarantee_holds() -> None:
     ("scenario", "events"),
     [
         (WITNESS_SCENARIO, ["barriers confirmed by witnesses", "barriers left unconfirmed", "membership changes"]),
+        (ZONE_SCENARIO, ["leaders in their zone"]),
         (RESERVATION_SCENARIO, ["reservations not granted", "reservations abandoned", "votes turned back"]),
         (
             CARRIED_SCENARIO,

@@ -114,6 +114,9 @@ spec:
             - --cache-mib={{ int64 .Values.node.cacheMib }}
             - --log-format={{ .Values.node.logFormat }}
             - --log-level={{ .Values.node.logLevel }}
+            {{- with .Values.leaderZone }}
+            - {{ printf "--leader-zone=%s" . | quote }}
+            {{- end }}
             {{- if ne (int $set.readWeight) 100 }}
             - --read-weight={{ int $set.readWeight }}
             {{- end }}

@@ -161,6 +161,8 @@ class StatusSources:
         upkeep: The settings and the state of the upkeep jobs.
         installation: How the node was installed, and the jobs that run elsewhere.
         on_verified: Receives a verified database's number, the last report, and whether the caller is a tenant.
+        zone: The node's zones, and why it leads outside the preferred zone.
+        on_transfer_ordered: Receives the target of a leadership transfer, before the transfer starts.
     """
 
     connected: Callable[[int], bool] = lambda node: False
@@ -180,6 +182,8 @@ class StatusSources:
     upkeep: Callable[[], pb.UpkeepStatus | None] = lambda: None
     installation: Callable[[], pb.Installation | None] = lambda: None
     on_verified: Callable[[int, pb.VerifyReport, bool], None] = lambda number, report, is_tenant: None
+    zone: Callable[[], pb.ZoneStatus | None] = lambda: None
+    on_transfer_ordered: Callable[[int], None] = lambda to_node: None
 
 
 class AdminService(admin_pb2_grpc.AdminServicer):
@@ -263,6 +267,7 @@ class AdminService(admin_pb2_grpc.AdminServicer):
             pack_wanted=packing.wanted,
             upkeep=None if caller.is_scoped else self._sources.upkeep(),
             installation=None if caller.is_scoped else self._sources.installation(),
+            zone=None if caller.is_scoped else self._sources.zone(),
             database=row.name,
             selected=None if request.databases else self._catalog.describe(row, caller),
             databases=self._catalog.describe_all(caller) if request.databases else (),
@@ -430,6 +435,7 @@ class AdminService(admin_pb2_grpc.AdminServicer):
         return driver.leader if driver.role is not Role.LEADER or driver.is_ready_leader else 0
 
     async def _transfer(self, to_node: int) -> pb.TransferLeaderReply:
+        self._sources.on_transfer_ordered(to_node)
         leader = await self._driver.transfer_leader(to_node)
         if not leader:
             raise LeadershipLost(

@@ -364,6 +364,14 @@ def test_every_bootstrap_member_is_a_pod(helm: str, tmp_path: Path, name: str) -
             assert args[: founders + 1] == [f"--advertise={addresses[ordinal]}", *joins]
 
 
+@pytest.mark.parametrize(("sets", "flags"), [([], []), (["leaderZone=eu-1a"], ["--leader-zone=eu-1a"])])
+def test_the_leader_zone_is_passed_only_if_it_is_set(
+    helm: str, tmp_path: Path, sets: list[str], flags: list[str]
+) -> None:
+    args = node_arguments(helm, tmp_path, [*MATRIX["replicas"], *sets], 0)
+    assert [arg for arg in args if arg.startswith("--leader-zone")] == flags
+
+
 def test_a_read_replica_joins_without_a_vote(helm: str, tmp_path: Path) -> None:
     sets = MATRIX["replicas"]
     names = [f"demo-raftstorage-{i}.demo-raftstorage-peers.db.svc.cluster.local:7441" for i in range(3)]

@@ -47,6 +47,7 @@ from tests.simulation.mutants import (
     restores,
     snapshots,
     witnesses,
+    zones,
 )
 from tests.simulation.mutants.focus import FOCUS
 from tests.unit.node.raft import change_mutants as changes
@@ -320,6 +321,7 @@ MUTANTS: list[Mutant] = [
     *reservations.RESERVATION_MUTANTS,
     *availability.AVAILABILITY_MUTANTS,
     *links.LINK_MUTANTS,
+    *zones.ZONE_MUTANTS,
 ]
 
 #: Mutants that the simulator does not catch reliably.

@@ -14,8 +14,10 @@ from tests.simulation.mutants.links import LINK_MUTANTS
 from tests.simulation.mutants.reservations import RESERVATION_MUTANTS
 from tests.simulation.mutants.restores import BACKUP_MUTANTS
 from tests.simulation.mutants.witnesses import WITNESS_MUTANTS
+from tests.simulation.mutants.zones import ZONE_MUTANTS
 from tests.simulation.restores import RESTORE_SCENARIO
 from tests.simulation.witnesses import WITNESS_SCENARIO
+from tests.simulation.zones import ZONE_SCENARIO
 from tests.unit.node.raft import change_mutants as changes
 
 #: Faults that create the conditions a mutant needs. With all kinds of faults, these mutants take hundreds of
@@ -62,6 +64,7 @@ FOCUS: dict[str, tuple[str, ...]] = {
     **dict.fromkeys((mutant.__name__ for mutant in BACKUP_MUTANTS), (RESTORE_SCENARIO,)),
     **dict.fromkeys((mutant.__name__ for mutant in [*DATABASE_MUTANTS, *JOINT_MUTANTS]), (DATABASES_SCENARIO,)),
     **dict.fromkeys((mutant.__name__ for mutant in WITNESS_MUTANTS), (WITNESS_SCENARIO,)),
+    **dict.fromkeys((mutant.__name__ for mutant in ZONE_MUTANTS), (ZONE_SCENARIO,)),
     **dict.fromkeys((mutant.__name__ for mutant in RESERVATION_MUTANTS), (RESERVATION_SCENARIO,)),
     **dict.fromkeys((mutant.__name__ for mutant in (*AVAILABILITY_MUTANTS, *LINK_MUTANTS)), (OUTAGE_SCENARIO,)),
     "expires_transaction_ids_by_log_index": (FLOOD_SCENARIO,),

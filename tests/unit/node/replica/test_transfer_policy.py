@@ -5,7 +5,10 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
-from raftstorage.node.replica.transfer_policy import Interval, TransferPolicy, Voter
+from raftstorage.node.replica.transfer_policy import Interval, Reason, TransferPolicy, Voter, ZoneSettings
+from raftstorage.node.replica.zone_pauses import ZonePauses
+from raftstorage.proto.admin_pb2 import ZoneStatus
+from raftstorage.proto.raft_pb2 import ZoneNote, ZonePause
 
 
 def seen(own: float, *peers: float | None) -> Interval:
@@ -63,6 +66,116 @@ CASES: dict[str, tuple[list[Interval], dict[int, int]]] = {
 @pytest.mark.parametrize("case", CASES)
 def test_transfers(case: str) -> None:
     intervals, expected = CASES[case]
-    policy = TransferPolicy()
-    transfers = {now: policy.decide(each, now) for now, each in enumerate(intervals, 1)}
+    policy = TransferPolicy(1, ZoneSettings())
+    transfers = {now: policy.decide(each, 1, now) for now, each in enumerate(intervals, 1)}
     assert {now: transfer.target for now, transfer in transfers.items() if transfer} == expected
+
+
+def zoned(interval: Interval = FAST, **changes: object) -> Interval:
+    """Return an interval in which node 3 is in the preferred zone "a". `changes` apply to its note."""
+    note = {"zone": "a", "leader_zone": "a", "connected": [1, 2]} | changes
+    return replace(interval, zone_notes={2: ZoneNote(zone="b", leader_zone="a"), 3: ZoneNote(**note)})
+
+
+OUTSIDE, READY = ZoneSettings("b", "a"), zoned()
+#: An interval that repeats, and the obstacle after a minute.
+OBSTACLES: dict[str, tuple[Interval, int]] = {
+    "a distant leader": (zoned(seen(0.0, 0.35, 0.35)), ZoneStatus.NONE),
+    "an idle cluster": (zoned(IDLE), ZoneStatus.NONE),
+    "the other voter is down": (zoned(seen(0.0, None, 0.05), connected=[1]), ZoneStatus.NONE),
+    "the other voter hangs": (change(zoned(connected=[1]), 2, is_responsive=False), ZoneStatus.NONE),
+    "the other voter runs 0.7.0": (replace(FAST, zone_notes={3: READY.zone_notes[3]}), ZoneStatus.NONE),
+    "all disks are slow": (replace(zoned(disk_wait_seconds=0.6), disk_wait=0.5), ZoneStatus.NONE),
+    "another zone": (zoned(zone="c"), ZoneStatus.NO_VOTER),
+    "no zone": (zoned(zone=""), ZoneStatus.NO_VOTER),
+    "0.7.0": (FAST, ZoneStatus.UNKNOWN_ZONE),
+    "no option": (zoned(leader_zone=""), ZoneStatus.OTHER_OPTION),
+    "another option": (zoned(leader_zone="b"), ZoneStatus.OTHER_OPTION),
+    "down": (zoned(seen(0.0, 0.05, None)), ZoneStatus.UNHEALTHY),
+    "silent": (change(READY, 3, is_responsive=False), ZoneStatus.UNHEALTHY),
+    "full": (change(READY, 3, has_space=False), ZoneStatus.UNHEALTHY),
+    "unknown space": (change(READY, 3, has_space=None), ZoneStatus.UNHEALTHY),
+    "behind in storing": (change(READY, 3, is_current=False), ZoneStatus.UNHEALTHY),
+    "behind in applying": (change(READY, 3, has_applied=False), ZoneStatus.UNHEALTHY),
+    "a slow disk": (zoned(disk_wait_seconds=0.2), ZoneStatus.UNHEALTHY),
+    "cut from a voter": (zoned(connected=[1]), ZoneStatus.PARTITIONED),
+    "a heavy job": (replace(READY, is_job_running=True), ZoneStatus.BUSY),
+    "a pack": (replace(READY, is_busy=True), ZoneStatus.BUSY),
+}
+
+
+def run(policy: TransferPolicy, intervals: list[Interval], start: int = 1) -> dict[int, tuple[int, Reason]]:
+    transfers = {now: policy.decide(each, 1, now) for now, each in enumerate(intervals, start)}
+    return {now: transfer for now, transfer in transfers.items() if transfer}
+
+
+@pytest.mark.parametrize("case", OBSTACLES)
+def test_a_leader_outside_its_zone_hands_over_or_names_the_obstacle(case: str) -> None:
+    interval, obstacle = OBSTACLES[case]
+    policy = TransferPolicy(1, OUTSIDE)
+    assert run(policy, [interval] * 60) == ({} if obstacle else {30: (3, Reason.ZONE)})
+    assert policy.assess_zone(interval, 60).obstacle == (obstacle or ZoneStatus.RECENT_TRANSFER)
+
+
+@pytest.mark.parametrize("zones", [ZoneSettings("b"), ZoneSettings(), ZoneSettings("a", "a")])
+def test_a_leader_stays_without_the_option_or_inside_its_zone(zones: ZoneSettings) -> None:
+    assert run(TransferPolicy(1, zones), [READY, zoned(zone="", leader_zone="")] * 60) == {}
+
+
+DOWN, BUSY = OBSTACLES["down"][0], OBSTACLES["a heavy job"][0]
+SEQUENCES: dict[str, tuple[list[Interval], dict[int, tuple[int, Reason]]]] = {
+    "flapping": (([READY] * 29 + [DOWN]) * 30, {}),
+    "after flapping": ([READY] * 29 + [DOWN] + [READY] * 30, {60: (3, Reason.ZONE)}),
+    "after a job": ([BUSY] * 99 + [READY], {100: (3, Reason.ZONE)}),
+    "failed transfers": ([READY] * 1000, {30: (3, Reason.ZONE), 630: (3, Reason.ZONE)}),
+    "full comes first": ([READY] * 29 + [replace(READY, is_disk_full=True)], {30: (2, Reason.FULL_DISK)}),
+    "slow comes first": ([READY] * 20 + [zoned(seen(0.6, 0.05, 0.1))] * 10, {30: (2, Reason.SLOW_DISK)}),
+    "the pause does not delay a disk's transfer": (
+        [READY] * 30 + [zoned(SLOW)] * 10 + [replace(READY, is_disk_full=True)],
+        {30: (3, Reason.ZONE), 40: (3, Reason.SLOW_DISK), 41: (2, Reason.FULL_DISK)},
+    ),
+}
+
+
+@pytest.mark.parametrize("case", SEQUENCES)
+def test_the_order_and_the_times_of_transfers(case: str) -> None:
+    intervals, expected = SEQUENCES[case]
+    assert run(TransferPolicy(1, OUTSIDE), intervals) == expected
+
+
+@pytest.mark.parametrize("cause", ["full", "slow", "order"])
+def test_the_next_leader_does_not_choose_a_node_that_resigned(cause: str) -> None:
+    resigning = TransferPolicy(3, ZoneSettings("a", "a"))
+    if cause == "order":
+        resigning.record_resignation(1, 5010)
+    else:
+        assert 5010 in run(resigning, [SLOW] * 9 + [SLOW if cause == "slow" else full(True)], start=5001)
+    policy = TransferPolicy(1, OUTSIDE)
+    policy.pauses.merge(resigning.pauses.encode(5010), 0)
+    assert policy.assess_zone(READY, 100) == ZoneStatus(obstacle=ZoneStatus.RESIGNED, node_id=3, seconds=500)
+    assert run(policy, [READY] * 600) == {600: (3, Reason.ZONE)}
+
+
+def test_another_voter_of_the_zone_is_chosen_meanwhile() -> None:
+    policy, note = TransferPolicy(1, OUTSIDE), ZoneNote(zone="a", leader_zone="a", connected=[1, 2, 3])
+    policy.pauses.merge({2: ZonePause(term=1, seconds=600)}, 0)
+    assert run(policy, [replace(FAST, zone_notes={2: note, 3: note})] * 30) == {30: (3, Reason.ZONE)}
+
+
+def test_the_time_in_transit_prolongs_a_pause_only_once() -> None:
+    one, other = ZonePauses(600), ZonePauses(600)
+    one.begin(3, 1, 0)
+    for now in range(0, 600, 2):
+        other.merge(one.encode(now), now + 1)
+        one.merge(other.encode(now + 1), now + 2)
+    assert (one.remaining_seconds(3, 600), other.remaining_seconds(3, 600)) == (0, 1)
+    one.begin(3, 1, 700)  # a second resignation in the same term
+    other.merge(one.encode(700), 700)
+    assert other.remaining_seconds(3, 700) == 600
+
+
+@pytest.mark.parametrize(("seconds", "remaining"), [(float("nan"), 0), (-1, 0), (float("inf"), 600)])
+def test_an_invalid_pause_is_bounded(seconds: float, remaining: float) -> None:
+    pauses = ZonePauses(600)
+    pauses.merge({3: ZonePause(term=1, seconds=seconds)}, 0)
+    assert pauses.remaining_seconds(3, 0) == remaining

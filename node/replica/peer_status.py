@@ -1,0 +1,16 @@
+"""The status that a node sends to its peers a few times per second."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from raftstorage.proto.raft_pb2 import ZoneNote
+
+
+@dataclass(frozen=True, slots=True)
+class PeerStatus:
+    """`disk_full` means that free space is below the reserve. Nodes up to 0.7.0 send no `zone_note`."""
+
+    disk_full: bool
+    applied_index: int
+    zone_note: ZoneNote | None = None

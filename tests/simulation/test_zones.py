@@ -1,0 +1,47 @@
+"""The only voter of the preferred zone has a bad disk."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+
+from raftstorage.node.replica.transfer_policy import ZoneSettings
+
+from tests.simulation.availability import slow
+from tests.simulation.faults import Fault
+from tests.simulation.network import NetworkConditions
+from tests.simulation.simulation import Plan, Simulation
+
+NEAR = 3
+#: The voter leads before this time, and the pause after its transfer ends soon afterwards.
+FAULT_AT, PAUSE_SECONDS = 6.0, 6.0
+
+
+def run(faults: list[Fault], seconds: float, observe: Callable[[Simulation], None]) -> None:
+    """Run the faults from FAULT_AT on, and call `observe` once a second from then until `seconds` later."""
+    scheduled = tuple(replace(fault, at=FAULT_AT) for fault in faults)
+    simulation = Simulation(Plan("zones", 3, 1, FAULT_AT + seconds, 0.1, NetworkConditions(), scheduled))
+    simulation.limits.is_enabled = simulation.limits.checks_full_disks = False
+    for node in simulation.nodes.values():
+        node.zones = ZoneSettings("a" if node.id == NEAR else "b", "a", 2, PAUSE_SECONDS)
+    for second in range(int(seconds)):
+        simulation.world.after(FAULT_AT + second, lambda: observe(simulation))
+    assert simulation.run().failure == ""
+
+
+def test_leadership_does_not_return_to_a_slow_disk() -> None:
+    leads: list[bool] = []
+    faults = [replace(fault, seconds=30.0) for fault in slow((NEAR,), 0.3)]
+    run(faults, 30.0, lambda simulation: leads.append(simulation.nodes[NEAR].driver.leader == NEAR))
+    assert leads[0] and not any(leads[18:])
+
+
+def test_the_other_nodes_learn_that_a_leader_gave_up_for_a_stalled_disk() -> None:
+    known: list[bool] = []
+
+    def observe(simulation: Simulation) -> None:
+        note = simulation.nodes[1].transfers.local_status().zone_note
+        known.append(note is not None and NEAR in note.pauses)
+
+    run([Fault(0.0, "hang the disk of", (NEAR,), 3.0)], 6.0, observe)
+    assert not known[0] and known[-1]
