@@ -1,16 +1,18 @@
 """Serves the client's metrics at a storage's `metrics_address`, with the HTTP server of `prometheus_client`.
 
 The storages of a process that name the same address and registry share one server, which runs while any of them is
-open. The address belongs to the process that bound it, so a forked child closes its copy of the socket.
+open. The address belongs to the process that bound it, so a forked child closes its copy of the socket. While
+the port is in use, a thread retries it, because its holder may be a predecessor or a script that is about to exit.
 """
 
 from __future__ import annotations
 
+import errno
 import logging
 import socket
 import threading
 from contextlib import suppress
-from wsgiref.simple_server import WSGIRequestHandler
+from wsgiref.simple_server import WSGIRequestHandler, WSGIServer
 
 from prometheus_client import REGISTRY, CollectorRegistry, start_http_server
 from raftstorage.proto.addresses import split_address
@@ -21,6 +23,8 @@ log = logging.getLogger(__name__)
 
 #: How long a connection may be silent. Each takes a thread and a file descriptor of the application.
 IDLE_TIMEOUT_SECONDS = 10.0
+#: The interval between attempts to bind a port that is in use.
+BIND_RETRY_SECONDS = 2.0
 
 
 class _Handler(WSGIRequestHandler):
@@ -35,15 +39,55 @@ class _Handler(WSGIRequestHandler):
 
 
 class _SharedServer:
-    def __init__(self, host: str, port: int, registry: CollectorRegistry) -> None:
+    """Serves `registry` at `address`, as soon as the port is free. Raises any other error of binding it."""
+
+    def __init__(self, address: str, registry: CollectorRegistry) -> None:
         self.users: set[MetricsServerRef] = set()
-        self._server, self._thread = start_http_server(port, host, registry)
+        self._address = address
+        self._registry = registry
+        self._server: WSGIServer | None = None
+        self._thread: threading.Thread | None = None
+        self._retry_thread: threading.Thread | None = None
+        self._stopped = threading.Event()
+        self._is_inherited = False
+        try:
+            self._listen()
+        except OSError as error:
+            if error.errno != errno.EADDRINUSE:
+                raise
+            log.warning(
+                "this process serves no metrics yet, because it cannot listen on %s: %s. It takes over the port "
+                "once that is free. To scrape several processes, give each its own metrics_address",
+                address,
+                error,
+            )
+            self._retry_thread = threading.Thread(target=self._retry, name="raftstorage-metrics", daemon=True)
+            self._retry_thread.start()
+
+    def _listen(self) -> None:
+        host, port = split_address(self._address)
+        self._server, self._thread = start_http_server(port, host, self._registry)
         self._server.RequestHandlerClass = _Handler
         close_after_fork(self._server.socket)
 
+    def _retry(self) -> None:
+        while not self._stopped.wait(BIND_RETRY_SECONDS):
+            check_fork()
+            if self._is_inherited:
+                return
+            with suppress(OSError):
+                self._listen()
+                log.info("this process now serves its metrics on %s", self._address)
+                return
+
     def stop(self) -> None:
-        if threading.current_thread() is self._thread:  # in a finalizer: the thread cannot wait for itself
-            threading.Thread(target=self.stop, daemon=True).start()
+        self._stopped.set()
+        if threading.current_thread() in (self._thread, self._retry_thread):
+            threading.Thread(target=self.stop, daemon=True).start()  # in a finalizer, which cannot wait for itself
+            return
+        if self._retry_thread is not None:
+            self._retry_thread.join()
+        if self._server is None or self._thread is None:
             return
         # Wake the server's thread, and free the port even if a child that bypassed the fork hooks has the socket.
         with suppress(OSError):  # on macOS this fails for a listening socket
@@ -53,8 +97,10 @@ class _SharedServer:
         self._thread.join()
 
     def detach_after_fork(self) -> None:
-        """Suspend the server's loop for good. Under gevent, it runs in a greenlet, which survives a fork."""
-        self._server.service_actions = threading.Event().wait  # type: ignore[method-assign, assignment]
+        """Stop retrying and serving for good. Under gevent, both run in greenlets, which survive a fork."""
+        self._is_inherited = True  # setting `_stopped` could block on a lock that a thread of the parent held
+        if self._server is not None:
+            self._server.service_actions = threading.Event().wait  # type: ignore[method-assign, assignment]
 
 
 _lock = threading.RLock()  # reentrant: a signal handler may close a storage while its thread opens another
@@ -64,7 +110,7 @@ _servers: dict[tuple[str, int, CollectorRegistry], _SharedServer] = {}
 class MetricsServerRef:
     """Keeps a server for `registry` running at `address` until `release` is called.
 
-    If the address cannot be bound, this logs a warning and serves nothing.
+    If the address cannot be bound, this logs a warning. A port that is in use is taken over once it is free.
     """
 
     def __init__(self, address: str, registry: CollectorRegistry | None) -> None:
@@ -73,12 +119,11 @@ class MetricsServerRef:
         with _lock:
             if self._key not in _servers:
                 try:
-                    _servers[self._key] = _SharedServer(*self._key)
+                    _servers[self._key] = _SharedServer(address, self._key[2])
                 except (OSError, UnicodeError) as error:  # UnicodeError: the host is not a valid DNS name
                     log.warning(
-                        "this process serves no metrics, because it cannot listen on %s: %s. That is harmless in "
-                        "a script that shares a site's configuration. Otherwise give each process its own "
-                        "metrics_address, and restart it",
+                        "this process serves no metrics, because it cannot listen on %s: %s. Correct "
+                        "metrics_address, and restart the process",
                         address,
                         error,
                     )

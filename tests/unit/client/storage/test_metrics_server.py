@@ -90,6 +90,31 @@ def test_an_unusable_address_gives_a_warning(cluster, registry, address, problem
         assert scrape(address) == {"main": 0}
 
 
+@pytest.mark.parametrize("holder", ["another program", "another registry"])
+@pytest.mark.parametrize("closed_early", [0, 1, 2])
+def test_a_port_is_taken_over_while_any_storage_is_open(
+    cluster, registry, address, holder, closed_early, monkeypatch, wait_for, caplog
+):
+    def open_storage(name, registry=registry):
+        return ClientStorage(cluster.addresses, name=name, registry=registry, metrics_address=address)
+
+    monkeypatch.setattr(metrics_server, "BIND_RETRY_SECONDS", 0.01)
+    is_program = holder == "another program"
+    held = socket.create_server(split_address(address)) if is_program else open_storage("old", CollectorRegistry())
+    with closing(held):
+        storages = [open_storage("first"), open_storage("second")]
+        for storage in storages[:closed_early]:
+            storage.close()
+    if closed_early < len(storages):
+        wait_for(lambda: is_listening(address), "the port to be taken over")
+        assert "second" in scrape(address)
+    for storage in storages[closed_early:]:
+        storage.close()
+    assert not [each for each in threading.enumerate() if "serve_forever" in each.name or "metrics" in each.name]
+    assert not is_listening(address)
+    assert caplog.text.count("cannot listen") == 1
+
+
 def test_a_storage_that_reaches_no_node_says_so_and_frees_the_port(registry, address, wait_for):
     options = {"name": "main", "registry": registry, "metrics_address": address}
     nowhere = f"127.0.0.1:{free_ports(1)[0]}"
@@ -171,3 +196,30 @@ def test_a_child_forked_during_a_scrape_neither_stops_nor_holds_the_port(cluster
     assert done.stdout.split() == ["True", "False", "True", "0"], done.stderr
     assert done.stderr.count("cannot listen") == 1
     assert "Traceback" not in done.stderr
+
+
+FORK_WHILE_RETRYING = """
+from gevent import monkey; monkey.patch_all()
+import os, socket, sys, time
+from raftstorage.client import ClientStorage
+from raftstorage.client.storage import metrics_server
+from raftstorage.proto.addresses import split_address
+
+metrics_server.BIND_RETRY_SECONDS = 0.01
+from_parent, to_child = os.pipe()
+with socket.create_server(address := split_address(sys.argv[2])):
+    storage = ClientStorage(sys.argv[1], metrics_address=sys.argv[2])
+    if child := os.fork():
+        storage.close()
+if child:
+    os.write(to_child, b"1")
+    sys.exit(os.waitstatus_to_exitcode(os.wait()[1]))
+os.read(from_parent, 1)
+time.sleep(0.05)  # gevent runs the earlier timer of the inherited greenlet first
+os._exit(socket.socket().connect_ex(address) == 0)
+"""
+
+
+def test_a_child_does_not_take_over_the_port_for_its_parent(cluster, address):
+    command = [sys.executable, "-c", FORK_WHILE_RETRYING, cluster.addresses, address]
+    subprocess.run(command, check=True, timeout=120)
