@@ -1,7 +1,7 @@
 """Lets a site keep using its blob and cache directories after another account, usually root, has used them too.
 
-Cleanup is optional, so it skips the files that it cannot remove. Every process needs the directories, markers
-and committed blobs, so root gives those that it creates to the owner of their parent directory.
+Cleanup is optional, so it skips the files that it cannot remove. Every process needs the directories, markers,
+locks and committed blobs, so root gives those that it creates to the owner of their parent directory.
 """
 
 from __future__ import annotations

@@ -10,6 +10,9 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
+from raftstorage.client.accounts import inherit_owner
+from raftstorage.proto.util.files import open_or_create
+
 
 class FileLock:
     """An exclusive lock that is held until `release` is called. The lock file is deleted on release."""
@@ -26,7 +29,7 @@ class FileLock:
         locked.
         """
         while True:
-            descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o666)
+            descriptor = _open_lock_file(path)
             try:
                 fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
                 if _is_same_file(path, descriptor):
@@ -53,6 +56,21 @@ class FileLock:
             with suppress(PermissionError):  # another account's lock file, which the next holder can reuse
                 self._path.unlink(missing_ok=True)
         os.close(self._descriptor)
+
+
+def _open_lock_file(path: Path) -> int:
+    """Open or create a lock file. If its holder is killed, the file must not keep other accounts from locking."""
+    try:
+        descriptor, is_new = open_or_create(path, os.O_RDWR, 0o666)
+    except PermissionError:
+        with suppress(OSError):  # another account's file: except on NFS, read access is enough to lock it
+            return os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+        raise
+    if is_new and os.geteuid() == 0:
+        with suppress(OSError):  # the site may not own the directory, and root's umask may be 077
+            os.fchmod(descriptor, os.fstat(descriptor).st_mode | 0o444)
+        inherit_owner(path, descriptor)
+    return descriptor
 
 
 def _is_same_file(path: Path, descriptor: int) -> bool:

@@ -23,6 +23,7 @@ from typing import NamedTuple
 import google_crc32c
 from raftstorage.client.accounts import inherit_owner, make_directory
 from raftstorage.client.locks import FileLock
+from raftstorage.proto.util.files import open_or_create
 
 from .memory import RecordCache, Revision
 
@@ -160,11 +161,12 @@ class CacheFile:
 
     def _connect(self) -> sqlite3.Connection:
         make_directory(self._path.parent)  # a cleaner may have removed the directory
-        with suppress(FileExistsError):
-            created = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o644)
-            inherit_owner(self._path, created)
-            os.close(created)
-        database = sqlite3.connect(self._path, timeout=_LOCK_TIMEOUT_SECONDS, isolation_level=None)
+        descriptor, is_new = open_or_create(self._path, os.O_RDONLY, 0o644)
+        if is_new:
+            inherit_owner(self._path, descriptor)
+        os.close(descriptor)
+        uri = f"{self._path.as_uri()}?mode=rw"  # SQLite itself would create a file through a dangling link
+        database = sqlite3.connect(uri, uri=True, timeout=_LOCK_TIMEOUT_SECONDS, isolation_level=None)
         # Without exclusive locking, SQLite needs file-backed shared memory, which NFS and many other mounts do not
         # support.
         database.execute("PRAGMA locking_mode = EXCLUSIVE")
@@ -219,7 +221,7 @@ def _is_foreign(path: Path) -> bool:
                 return False
         # An immutable database is read without locks, and its journal stays untouched. The tables of a new
         # database may be only in that journal.
-        tables = _list_tables(f"{path.as_uri()}?immutable=1") or _list_tables(path.as_uri())
+        tables = _list_tables(f"{path.as_uri()}?immutable=1") or _list_tables(f"{path.as_uri()}?mode=rw")
     except FileNotFoundError:
         return False
     except (OSError, sqlite3.Error):  # the file is unreadable or corrupt, or another program has locked it

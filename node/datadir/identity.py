@@ -25,7 +25,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
-from raftstorage.proto.util.files import make_directory_durably, open_durably
+from raftstorage.proto.util.files import make_directory_durably, open_durably, open_or_create
 from raftstorage.proto.util.threads import get_unpatched
 
 #: Number of words of a process's command line that error messages show. Later words may contain secrets.
@@ -188,7 +188,7 @@ class NodeDirectory:
         try:
             if not (path / "node.json").exists():
                 make_directory_durably(path)
-            lock = os.open(path / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+            lock, _ = open_or_create(path / "lock", os.O_RDWR, 0o600)
         except OSError as error:
             raise DirectoryError(f"{path} cannot be used: {error.strerror or error}") from error
         directory = cls(path, lock)

@@ -1,4 +1,4 @@
-"""Durable files and directories, and a temporary file for data that is too large to keep in memory."""
+"""Creation of files and directories, their durability, and a temporary file for data too large for memory."""
 
 from __future__ import annotations
 
@@ -89,6 +89,25 @@ def sync_name(path: Path) -> None:
     while path != path.parent and not os.path.ismount(path):
         path = path.parent
         _sync_directory_if_possible(path)
+
+
+def open_or_create(path: Path, flags: int, mode: int) -> tuple[int, bool]:
+    """Open a file, creating it if necessary. Return its descriptor, and whether it is a new entry at `path`.
+
+    Root creates no file through a dangling symbolic link, with which the directory's owner could choose any
+    location, and gets PermissionError instead. Links to existing files and linked directories are followed.
+    """
+    flags |= os.O_CLOEXEC
+    while True:
+        with suppress(FileExistsError):  # O_EXCL does not follow a link
+            return os.open(path, flags | os.O_CREAT | os.O_EXCL, mode), True
+        with suppress(FileNotFoundError):
+            return os.open(path, flags), False
+        if path.is_symlink():  # otherwise, another process has just deleted the file
+            if os.geteuid() == 0:
+                message = f"root creates no file through the dangling symbolic link {path}"
+                raise PermissionError(errno.EACCES, f"{message}. Delete the link, or use its target's path")
+            return os.open(path, flags | os.O_CREAT, mode), False
 
 
 def make_directory_durably(path: Path) -> None:

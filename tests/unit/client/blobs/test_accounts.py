@@ -14,6 +14,8 @@ from raftstorage.client.accounts import inherit_owner, make_directory
 from raftstorage.client.blobs import BlobDirectory, eviction, staging
 from raftstorage.client.cache import RecordCache
 from raftstorage.client.cache.disk import CacheFile
+from raftstorage.client.locks import FileLock
+from raftstorage.node.datadir.identity import DirectoryError, NodeDirectory
 from ZODB.utils import p64
 
 from tests.unit.client.blobs.directories import CLUSTER, SERIAL, FakeDownloader, committed_oids
@@ -122,6 +124,69 @@ def test_the_site_can_use_a_cache_file_and_blobs_in_a_directory_that_root_create
         with account(), closing(CacheFile.open(home / "cache")) as file, open_directory(home / "blobs"):
             file.load(cache := RecordCache(1000))
             assert file.save(cache, CLUSTER)
+
+
+def save_cache(path):
+    """Return whether a cache could be saved to `path`."""
+    if (file := CacheFile.open(path)) is None:
+        return False
+    with closing(file):
+        file.load(cache := RecordCache(1000))
+        return file.save(cache, CLUSTER)
+
+
+@pytest.mark.parametrize(
+    ("owner", "mode"), [(SITE, 0o700), (0, 0o777), (0, 0o1777)], ids=["own", "shared", "sticky"]
+)
+def test_the_lock_of_root_excludes_the_site_only_while_it_is_held(home, owner, mode):
+    home.mkdir()
+    home.chmod(mode)
+    os.chown(home, owner, owner)
+    with as_site():
+        assert save_cache(home / "cache")
+    lock = FileLock.try_acquire(home / "cache.lock")
+    assert (home / "cache.lock").stat().st_uid == owner
+    with as_site():
+        assert not save_cache(home / "cache")
+    os.close(lock._descriptor)  # as if root's process were killed
+    with as_site():
+        assert save_cache(home / "cache")
+        assert save_cache(home / "cache")
+
+
+def lock_data_directory(path):
+    try:
+        NodeDirectory.open(path).close()
+    except DirectoryError as error:
+        assert "dangling symbolic link" in str(error)
+        return False
+    return True
+
+
+@pytest.mark.parametrize("account", [nullcontext, as_site], ids=["root", "site"])
+@pytest.mark.parametrize("target", ["missing", "file", "directory"])
+@pytest.mark.parametrize("name", ["cache", "cache.lock", "lock"])
+def test_only_root_refuses_a_link_and_only_if_it_dangles(home, name, target, account, caplog):
+    other = home.with_name("other ?#%")
+    with as_site():
+        other.mkdir()
+        if target == "directory":
+            home.symlink_to(other)
+        else:
+            home.mkdir()
+            (home / name).symlink_to(other / name)
+        if target == "file" and name == "cache":
+            assert save_cache(other / name)
+        elif target == "file":
+            (other / name).touch()
+    before = {path: (path.stat().st_uid, path.stat().st_mode) for path in other.iterdir()}
+    with account():
+        works = lock_data_directory(home) if name == "lock" else save_cache(home / "cache")
+    assert works == (account is as_site or target != "missing")
+    assert before == {path: (path.stat().st_uid, path.stat().st_mode) for path in before}
+    if not works:
+        assert list(other.iterdir()) == []
+        assert name == "lock" or "dangling symbolic link" in caplog.text
 
 
 @pytest.mark.parametrize("swapped", ["directory", "link", "marker"])
