@@ -13,14 +13,16 @@ raises OpenedBeforeFork. Their methods call `check_fork` first, because a fork m
 from __future__ import annotations
 
 import atexit
+import functools
 import importlib
 import logging
 import os
+import sys
 import threading
 import time
 from collections.abc import Callable
 from typing import Any, Protocol
-from weakref import WeakKeyDictionary, WeakSet
+from weakref import WeakSet
 
 from raftstorage.client import errors as cluster
 from raftstorage.proto.util.forks import check_fork, register_fork_reset
@@ -188,40 +190,68 @@ class OpenedInParent:
     """Replaces a storage's `BackgroundOpener` in a forked child, and raises OpenedBeforeFork on use.
 
     `inherited` keeps the parent's objects alive, because garbage-collecting them would close them. `last_tid` is
-    the storage's last transaction at the fork.
+    the storage's last transaction at the fork, and `opener_pid` is the process that opened the storage.
     """
 
-    def __init__(self, name: str, inherited: object, last_tid: bytes) -> None:
+    def __init__(self, name: str, inherited: object, last_tid: bytes, opener_pid: int) -> None:
         self.last_tid = last_tid
         self.has_invalidated = False  # whether the connections have been told to drop their loaded objects
         self._name = name
         self._inherited = inherited
+        self._opener_pid = opener_pid
+        self._child_pid = os.getpid()
+
+    def keep_loaded_objects(self) -> bool:
+        """Return True, with a warning, if the process that opened the storage started this one by multiprocessing.
+
+        Such a child receives loaded objects as its input. Any other child may be a server's worker, which must not
+        serve old data.
+        """
+        multiprocessing = sys.modules.get("multiprocessing")
+        parent = multiprocessing and multiprocessing.parent_process()
+        if parent is None or parent.pid != self._opener_pid or os.getpid() != self._child_pid:
+            return False
+        _warn_of_kept_objects(self._child_pid)
+        return True
 
     def succeeded(self) -> bool:
         return False
 
     def wait(self) -> None:
-        raise OpenedBeforeFork(f"{self._name} was opened before os.fork(): open another one in the child")
+        raise OpenedBeforeFork(
+            f"{self._name} was opened before os.fork(), so the child cannot use it or load objects from it. Open "
+            "another storage in the child, and load the objects from that, or pass plain values to the child. To "
+            "keep the objects that the parent has loaded, open the child's connection with a new "
+            "TransactionManager"
+        )
 
     def close(self) -> None:
         """Do nothing, because the storage belongs to the parent."""
 
 
-#: The pid of the process that opened each storage.
-_opened_by: WeakKeyDictionary[Detachable, int] = WeakKeyDictionary()
+@functools.cache
+def _warn_of_kept_objects(pid: int) -> None:
+    """Log the warning once in each process."""
+    log.warning(
+        "process %d keeps the objects that its parent loaded before os.fork(), and they do not show later "
+        "commits. To read current data, load the objects from a storage that this process has opened",
+        pid,
+    )
+
+
+_attached: WeakSet[Detachable] = WeakSet()
 
 
 def register_detach_after_fork(storage: Detachable) -> None:
     """Call `storage.detach_after_fork()` in every child that this process forks."""
-    check_fork()  # another thread may be detaching the inherited storages
-    _opened_by[storage] = os.getpid()
+    check_fork()  # the inherited storages must be detached before one of this process is added
+    _attached.add(storage)
 
 
 def _detach_inherited() -> None:
-    for storage, pid in list(_opened_by.items()):
-        if pid != os.getpid():
-            storage.detach_after_fork()
-            _opened_by.pop(storage, None)
+    for storage in list(_attached):
+        storage.detach_after_fork()
+        _attached.discard(storage)
 
 
 register_fork_reset(_detach_inherited)

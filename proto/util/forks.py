@@ -12,6 +12,7 @@ from collections.abc import Callable
 from os import getpid
 
 _pid = getpid()  # the process that the state belongs to
+_pid_at_fork = 0  # the value of `_pid` when the latest `os.fork()` began
 _resets: list[Callable[[], object]] = []
 _locks: dict[int, threading.RLock] = {}  # by pid, because a thread of the parent may have held its lock
 
@@ -34,5 +35,19 @@ def check_fork() -> None:
             _pid = pid
 
 
+def _record_owner() -> None:
+    global _pid_at_fork
+    _pid_at_fork = _pid
+
+
+def _reset_in_child() -> None:
+    """Run the resets even if the child has its parent's pid, as it can in a new PID namespace."""
+    global _pid
+    if _pid == _pid_at_fork:  # otherwise, an application's earlier hook has used a storage, which ran the resets
+        _pid = 0
+        _locks.clear()
+    check_fork()
+
+
 if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=check_fork)
+    os.register_at_fork(before=_record_owner, after_in_child=_reset_in_child)

@@ -1,13 +1,16 @@
 """Tries each way to use a database in a new child process, for each kind of fork, and prints the outcomes as JSON.
 
-    python fork_probe.py LOCATION transactions|methods
+    python fork_probe.py LOCATION transactions|methods|boundaries
 
 A fork without hooks is a mock: `os.fork()` with RaftStorage's hooks switched off. A fork in C would hang whenever
-another thread is taking the GIL. `tests/e2e/frameworks/test_forks.py` uses the real uWSGI.
+another thread is taking the GIL. `tests/e2e/frameworks/test_forks.py` uses the real uWSGI. A child that has
+its parent's pid is a mock too, because a PID namespace needs privileges.
 """
 
 import inspect
 import json
+import logging.handlers
+import multiprocessing
 import os
 import signal
 import sys
@@ -26,10 +29,15 @@ def register_switchable_hook(**hooks):
 
 
 os.register_at_fork = register_switchable_hook
+fixed_pid = 0
+getpid = os.getpid
+os.getpid = lambda: fixed_pid or getpid()
 
 import transaction  # noqa: E402
 import ZODB  # noqa: E402
+from persistent.mapping import PersistentMapping  # noqa: E402
 from raftstorage import client  # noqa: E402
+from raftstorage.client.storage.errors import OpenedBeforeFork  # noqa: E402
 from ZODB.Connection import TransactionMetaData  # noqa: E402
 from ZODB.persistentclass import PersistentMetaClass  # noqa: E402
 
@@ -183,5 +191,73 @@ def probe_methods():
     return outcomes
 
 
+def run_with_equal_pid(work):
+    global fixed_pid
+    fixed_pid = getpid()
+    try:
+        return run_in_child(work, [True])
+    finally:
+        fixed_pid = 0
+
+
+def run_in_process(work):
+    global runs_hooks
+    runs_hooks, context = True, multiprocessing.get_context("fork")
+    results = context.SimpleQueue()
+    child = context.Process(target=lambda: (signal.alarm(TIMEOUT_SECONDS), results.put(work())))
+    child.start()
+    child.join()
+    return f"status {child.exitcode}" if child.exitcode else results.get()
+
+
+def probe_boundaries():
+    """A child passes transaction boundaries, and reads what its parent has loaded from two storages."""
+    manager = transaction.TransactionManager()
+    held = {"ZODB": ZODB.DB(open_storage()).open(manager), "open()": client.open(sys.argv[1]).connect(manager)}
+    held["ZODB"].root()["item"] = PersistentMapping(value="loaded")
+    manager.commit()
+    held["open()"].db().storage.catch_up()
+    manager.begin()
+    items = {name: connection.root()["item"] for name, connection in held.items()}
+    assert [item["value"] for item in items.values()] == ["loaded"] * 2
+    logging.getLogger("raftstorage").addHandler(logged := logging.handlers.BufferingHandler(100))
+
+    def read_item(item):
+        try:
+            return item["value"]
+        except OpenedBeforeFork as error:
+            assert "plain values" in str(error) and "TransactionManager" in str(error)
+            return type(error).__name__
+
+    def pass_boundaries(steps):
+        for step in steps.split():
+            manager.get()
+            getattr(manager, step)()
+        warnings = [each for each in logged.buffer if each.levelno >= logging.WARNING]
+        return [*map(read_item, items.values()), len(warnings)]
+
+    fork, bare = partial(run_in_child, hooks=[True]), partial(run_in_child, hooks=[False])
+    kinds = {
+        "hooks": fork,
+        "no hooks": bare,
+        "equal pid": run_with_equal_pid,
+        "multiprocessing": run_in_process,
+    }
+    nested_kinds = {
+        "multiprocessing, then hooks": lambda work: run_in_process(partial(fork, work)),
+        "multiprocessing, then no hooks": lambda work: run_in_process(partial(bare, work)),
+        "multiprocessing twice": lambda work: run_in_process(partial(run_in_process, work)),
+        "hooks, then multiprocessing": lambda work: fork(partial(run_in_process, work)),
+        "no hooks, then multiprocessing": lambda work: bare(partial(run_in_process, work)),
+    }
+    table = dict.fromkeys(("", "begin", "commit commit", "abort", "commit begin"), kinds)
+    table["commit commit"] = kinds | nested_kinds
+    return {
+        steps: {kind: run(partial(pass_boundaries, steps)) for kind, run in row.items()}
+        for steps, row in table.items()
+    }
+
+
 if __name__ == "__main__":
-    print(json.dumps({"transactions": probe_transactions, "methods": probe_methods}[sys.argv[2]]()))
+    probes = {"transactions": probe_transactions, "methods": probe_methods, "boundaries": probe_boundaries}
+    print(json.dumps(probes[sys.argv[2]]()))

@@ -46,7 +46,7 @@ def read():
         with db.transaction() as connection:
             return connection.root()["x"]
     except Exception as error:
-        return f"{type(error).__name__}: {error}"
+        return f"{type(error).__name__}: {str(error).partition(', so')[0]}"
 
 def connected():
     return f"connected: {storage.is_connected()}"
@@ -155,7 +155,7 @@ db.close()
         (
             USED,
             [
-                "OpenedBeforeFork: ADDRESSES was opened before os.fork(): open another one in the child",
+                "OpenedBeforeFork: ADDRESSES was opened before os.fork()",
                 "connected: False",
                 "closed: None",
             ],

@@ -1,4 +1,4 @@
-"""Each way to use an inherited database has the same outcome after every kind of fork, and none reads old data."""
+"""Each use of an inherited database, after every kind of fork. Only a `multiprocessing` child keeps old data."""
 
 import json
 import subprocess
@@ -21,7 +21,7 @@ LOCAL_METHODS = {
 LOCAL_MEMORY_METHODS = {"new_oid", "sortKey", "temporaryDirectory", "tpc_begin"}
 
 
-def probe(request, kind, table):
+def run_probe(request, kind, table):
     location = "memory:"
     if kind == "cluster":
         location = request.getfixturevalue("shared_cluster").addresses
@@ -30,7 +30,12 @@ def probe(request, kind, table):
     command = [sys.executable, "-P", Path(__file__).with_name("fork_probe.py"), location, table]
     done = subprocess.run(command, cwd=request.getfixturevalue("tmp_path"), capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
-    by_use = json.loads(done.stdout)
+    return json.loads(done.stdout)
+
+
+def probe(request, kind, table):
+    """Return the outcome of each use, which must be the same after every kind of fork."""
+    by_use = run_probe(request, kind, table)
     assert not {
         use: found for use, found in by_use.items() if any(each != found["hooks"] for each in found.values())
     }
@@ -59,6 +64,33 @@ def test_every_method_of_an_inherited_storage_fails(request, kind):
     # A child has no active transaction, so the later steps of a commit raise StorageTransactionError.
     others = {name for name, outcome in outcomes.items() if outcome not in (REFUSED, "StorageTransactionError")}
     assert others <= LOCAL_METHODS | (LOCAL_MEMORY_METHODS if kind == "memory" else set()), outcomes
+
+
+def test_only_a_direct_multiprocessing_child_keeps_loaded_objects_and_only_until_it_begins(request):
+    for steps, by_kind in run_probe(request, "cluster", "boundaries").items():
+        for kind, outcome in by_kind.items():
+            is_direct = kind == "multiprocessing"
+            value = "loaded" if not steps or (is_direct and "begin" not in steps) else REFUSED
+            warnings = int(is_direct and steps not in ("", "begin"))
+            assert outcome == [value, value, warnings], (steps, kind)
+
+
+EARLIER_HOOK = """
+import os
+opened = []
+os.register_at_fork(after_in_child=lambda: opened.append(client.MemoryStorage()))
+from raftstorage import client
+
+client.MemoryStorage().close()
+if os.fork() == 0:
+    print(len(opened[0]), flush=True)
+    os._exit(0)
+os.wait()
+"""
+
+
+def test_a_storage_that_an_earlier_fork_hook_opens_belongs_to_the_child():
+    assert subprocess.check_output([sys.executable, "-c", EARLIER_HOOK], text=True) == "0\n"
 
 
 KEEPS_BLOBS = """
