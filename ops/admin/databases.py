@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, NamedTuple
@@ -87,31 +88,39 @@ def resolve_storage_name(addresses: str, name: str, timeout: float) -> str:
     """Return the database that an application opens with `?storage=NAME`, as addresses with or without /NAME.
 
     Earlier releases ignored that option, so it selects the default database until a named one is created. If no
-    node responds at first, a leader gets `timeout` more seconds, because the command would also wait for it.
+    node responds at first, a leader gets the rest of `timeout`. The command has then had its wait, so this raises
+    CommandError. If `timeout` is 0, the command itself reports that no node responds.
     """
-    attempts = [(False, RESOLVE_TIMEOUT_SECONDS), (True, RESOLVE_TIMEOUT_SECONDS)]
-    if timeout > RESOLVE_TIMEOUT_SECONDS:
-        attempts.append((False, timeout))
-    for allow_stale, seconds in attempts:
-        with suppress(ClientDisconnected):
-            try:
-                reply = Catalog(addresses, timeout=seconds).list(allow_stale=allow_stale)
-            except CatalogRefused:
-                return addresses
-            if reply.allows_fallback and all(each.name != name for each in reply.databases):
-                if allow_stale:
-                    echo(
-                        f"warning: no leader responds. In the possibly outdated view of node {reply.node_id}, "
-                        f"storage={name} selects the default database",
-                        err=True,
-                    )
-                return addresses
+    deadline = time.monotonic() + timeout
+    silence = None
+    for allow_stale, is_last in ((False, False), (True, False), (False, True)):
+        if (seconds := deadline - time.monotonic() if is_last else RESOLVE_TIMEOUT_SECONDS) <= 0:
             break
-    else:  # if the cluster stays silent, the command itself reports the problem
-        echo(
-            f"warning: no node responds, so it is unknown whether storage={name} selects the default database",
-            err=True,
+        try:
+            reply = Catalog(addresses, timeout=seconds).list(allow_stale=allow_stale)
+        except ClientDisconnected as error:
+            silence = error
+            continue
+        except CatalogRefused:
+            return addresses
+        if not reply.allows_fallback or any(each.name == name for each in reply.databases):
+            return join_database(addresses, name)
+        if allow_stale:
+            echo(
+                f"warning: no leader responds. In the possibly outdated view of node {reply.node_id}, "
+                f"storage={name} selects the default database",
+                err=True,
+            )
+        return addresses
+    if timeout:
+        raise CommandError(
+            f"cannot find out which database storage={name} selects: {silence}. See `raftstorage status`, or use "
+            "a longer --timeout"
         )
+    echo(
+        f"warning: no node responds, so it is unknown whether storage={name} selects the default database",
+        err=True,
+    )
     return join_database(addresses, name)
 
 

@@ -17,6 +17,7 @@ from raftstorage.node.diagnostics.status import (
     NodeStatus,
     has_quorum,
     leader_of,
+    list_replies,
 )
 from raftstorage.ops.addresses import DEFAULT_ADDRESSES, split_location
 from raftstorage.ops.output.errors import CommandError
@@ -175,8 +176,22 @@ class StatusClient:
             found |= ask([address for address in failed if not found[address].is_pending])
         statuses = list(found.values())
         if addresses is None and not is_default_name(self._database):
+            lacking = [each.address for each in _list_lacking(statuses)]
+            if lacking and not list_replies(statuses):
+                self._require_leader(lacking, timeout)
             require_database(statuses, self._database)
         return statuses
+
+    def _require_leader(self, lacking: Sequence[str], timeout: float) -> None:
+        """Raise CommandError if the nodes that lack the database know no leader, and so may have missed it."""
+        answers = self.call("Status", pb.StatusRequest(), timeout, lacking).values()
+        replies = [each for each in answers if not isinstance(each, NodeStatus)]
+        if replies and not any(each.leader_id for each in replies):
+            raise CommandError(
+                f"cannot select the database {self._database!r}: {lacking[0]} lacks it but may lag, because it "
+                "knows no leader. A majority of the nodes may be down. Run `raftstorage status --cluster "
+                f"{','.join(self._addresses)}`"
+            )
 
     def _has_relays(self, address: str) -> bool:
         return address in self.members and bool(self.members[address].relays)
@@ -262,14 +277,19 @@ def _list_members(statuses: Sequence[NodeStatus]) -> dict[str, ReportedMember]:
     return {address: member for (address, _), member in found.items()}
 
 
+def _list_lacking(statuses: Sequence[NodeStatus]) -> list[NodeStatus]:
+    """Return the statuses of the nodes that do not have the requested database."""
+    return [status for status in statuses if status.error.startswith("NOT_FOUND")]
+
+
 def require_database(statuses: Sequence[NodeStatus], name: str) -> None:
     """Raise CommandError if the nodes that responded do not have the database, or ignored its name."""
     if any(status.reply is not None and status.reply.database for status in statuses):
         return
     if any(status.reply is not None for status in statuses):
         raise CommandError(f"cannot select the database {name!r}: the nodes run a release without named databases")
-    lacking = [status for status in statuses if status.error.startswith("NOT_FOUND")]
-    silent = [status for status in statuses if not (status in lacking or status.denied or status.has_exited)]
+    lacking = _list_lacking(statuses)
+    silent = [status for status in statuses if not (status in lacking or status.denied)]
     if len(lacking) > len(silent):  # the node says why, as when a restore has yet to create it
         raise CommandError(f"there is no database {name!r} ({lacking[0].error.removeprefix('NOT_FOUND: ')})")
     if lacking:

@@ -8,6 +8,7 @@ from typing import Annotated, Any
 
 import typer
 from raftstorage.ops.arguments.database import database_option, database_uri_option
+from raftstorage.ops.output.terminal import PER_NODE
 from raftstorage.proto.tids import format_tid_time, is_relative_time, parse_point_in_time
 from raftstorage.proto.util.text import parse_duration
 
@@ -87,7 +88,7 @@ BackupLocation = Annotated[
 ]
 JsonOption = Annotated[bool, typer.Option("--json", help="Print JSON.")]
 ClusterTimeout = Annotated[float, timeout_option("How long to wait for the cluster.")]
-NodeTimeout = Annotated[float, timeout_option("How long to wait for a node.")]
+NodeTimeout = Annotated[float, timeout_option("How long to wait for a node."), PER_NODE]
 LeaderTimeout = Annotated[float, timeout_option("How long to wait for a leader.")]
 #: None selects the default addresses. It is not an error if no node listens at some of the default addresses.
 NodeAddresses = Annotated[str | None, database_option()]

@@ -20,7 +20,7 @@ from functools import wraps
 from io import TextIOWrapper
 from pathlib import Path
 from types import FrameType
-from typing import Annotated, Any, NoReturn, ParamSpec
+from typing import Annotated, Any, NoReturn, ParamSpec, get_args
 
 import typer
 from raftstorage.node.diagnostics.overview import NO_VALUE
@@ -42,7 +42,8 @@ _ERROR_HANDLER_NAME = "raftstorage.ascii_fallback"
 #: ASCII replacements for the symbols that commands print. Sparkline bars become digits for their heights.
 _ASCII_REPLACEMENTS = {NO_VALUE: "-", "✓": "+", **dict(zip("▁▂▃▄▅▆▇█", "12345678", strict=True))}
 
-
+#: Marks the --timeout of a command that reports silent nodes in its output, instead of waiting for the cluster.
+PER_NODE = object()
 #: A command with a parameter of one of these names connects to nodes.
 _ADDRESS_PARAMETERS = frozenset({"addresses", "to", "from_", "target"})
 _TlsOption = Annotated[
@@ -62,7 +63,7 @@ class DeferredOption(str):
     __slots__ = ()
 
     def resolve(self, timeout: float) -> str:
-        """Return the value that the command receives. `timeout` is the command's --timeout, or 0."""
+        """Return the value that the command receives. `timeout` is its time to wait for the cluster, or 0."""
         raise NotImplementedError
 
 
@@ -71,6 +72,7 @@ def cli_command(command: Callable[P, None]) -> Callable[P, None]:
     # typer before 0.29.5 ignores string annotations in an explicit `__signature__`.
     signature = inspect.signature(command, eval_str=True)
     connects = bool(_ADDRESS_PARAMETERS & signature.parameters.keys())
+    is_per_node = any(PER_NODE in get_args(each.annotation) for each in signature.parameters.values())
 
     @wraps(command)
     def guarded(*args: P.args, **kwargs: P.kwargs) -> None:
@@ -87,7 +89,7 @@ def cli_command(command: Callable[P, None]) -> Callable[P, None]:
             with _exit_on_signals():
                 for name, value in kwargs.items():
                     if isinstance(value, DeferredOption):
-                        kwargs[name] = value.resolve(timeout)
+                        kwargs[name] = value.resolve(0.0 if is_per_node else timeout)
                 command(*args, **kwargs)
         except KeyboardInterrupt:
             raise typer.Exit(130) from None

@@ -110,6 +110,45 @@ def test_a_storage_name_waits_for_a_slow_catalog(tmp_path, delay):
     assert status == 0, output
 
 
+@pytest.fixture
+def stopped_uri(monkeypatch):
+    """A URI with a storage name, whose port refuses connections."""
+    monkeypatch.setattr(databases, "RESOLVE_TIMEOUT_SECONDS", SHORT_SECONDS)
+    with socket.socket() as reserved:
+        reserved.bind(("127.0.0.1", 0))
+        yield f"raftstorage://127.0.0.1:{reserved.getsockname()[1]}?storage=main"
+
+
+@pytest.mark.parametrize("command", ["log", "pack", "member list", "database create shop"])
+@pytest.mark.parametrize("timeout", [0.1, SLOW_SECONDS])
+def test_a_command_does_not_start_once_its_storage_name_has_used_up_the_timeout(stopped_uri, command, timeout):
+    status, output = run(*command.split(), "--cluster", stopped_uri, timeout=timeout)
+    assert (status, "cannot find out which database storage=main" in output) == (1, True), output
+
+
+@pytest.mark.parametrize("command", ["status", "top", "clients", "database list"])
+def test_a_command_that_reports_silent_nodes_does_not_first_wait_for_a_leader(stopped_uri, command):
+    status, output = run(*command.split(), "--cluster", stopped_uri)
+    assert (status, "cannot find out" in output, "unknown whether" in output) == (1, False, True), output
+
+
+def test_status_denies_a_database_only_while_the_cluster_has_a_leader(tmp_path):
+    with closing(Nodes(tmp_path)) as nodes:
+        nodes.wait_for_features()
+        lagging = nodes.wait_for_leader() % 3 + 1
+        status, output = run("status", f"{nodes.members[nodes.wait_for_leader()]}/shop")
+        assert (status, "there is no database 'shop'" in output) == (1, True), output
+        nodes.stop(lagging)
+        create_database(nodes, "shop")
+        for number in list(nodes.nodes):
+            nodes.stop(number)
+        nodes.start(lagging)
+        for addresses in (nodes.addresses, nodes.members[lagging]):
+            for command in ("status", "top", "clients"):
+                status, output = run(command, "--cluster", f"{addresses}/shop")
+                assert (status, "no database" in output, "majority" in output) == (1, False, True), output
+
+
 def test_a_silent_leader_is_dialed_through_relays_as_soon_as_they_are_known(tmp_path, monkeypatch):
     """The direct dial would last for longer than the command's timeout."""
     monkeypatch.setattr(members, "SILENT_NODE_SECONDS", SLOW_SECONDS)

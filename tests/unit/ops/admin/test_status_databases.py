@@ -70,7 +70,8 @@ def test_status_reports_clients_whose_storage_name_is_ignored() -> None:
     ("errors", "is_certain"),
     [
         (["NOT_FOUND: no"], True),
-        (["NOT_FOUND: no", "UNAVAILABLE: Connection refused"], True),
+        (["NOT_FOUND: no", "UNAVAILABLE: Connection refused"], False),
+        (["NOT_FOUND: no", "NOT_FOUND: no", "UNAVAILABLE: Connection refused"], True),
         (["NOT_FOUND: no", "NOT_FOUND: no", "DEADLINE_EXCEEDED: slow"], True),
         (["NOT_FOUND: no", "DEADLINE_EXCEEDED: slow"], False),
     ],
