@@ -202,7 +202,7 @@ class OpenedInParent:
         self._child_pid = os.getpid()
 
     def keep_loaded_objects(self) -> bool:
-        """Return True, with a warning, if the process that opened the storage started this one by multiprocessing.
+        """Return True, with a warning, if this process is a direct multiprocessing child of the storage's opener.
 
         Such a child receives loaded objects as its input. Any other child may be a server's worker, which must not
         serve old data.
