@@ -94,10 +94,11 @@ class Evidence:
             self._new_empty_values[name] = set()
         return text if (self._new_empty_values[name] or self._old_empty_values[name]) == {text} else None
 
-    def record_new_member(self, stored: Mapping[str, Any]) -> None:
-        """Add a new member's attributes to the evidence for the attributes that `find_cleared_value` was given."""
+    def record_new_member(self, given: Mapping[str, Any], stored: Mapping[str, Any]) -> None:
+        """Record what a new member stores for its empty cells, in the attributes that an update clears."""
         for name, found in self._new_empty_values.items():
-            found |= _collect_empty_values(name, [stored])
+            if given.get(name, UNKNOWN) is None:  # explicit empty text does not show what becomes of None
+                found |= _collect_empty_values(name, [stored])
 
     def find_absent(self, given: Set[str], arguments: list[str]) -> list[str]:
         """Return the attributes that a row needs, if it lacks these arguments and so skips the constructor."""
@@ -117,9 +118,12 @@ class Evidence:
         if value is not None:
             is_doubtful = name not in self._references and self._compare_types(name, value, held, is_constructed)
         elif is_constructed and held is not None:
+            text = self.find_empty_text(name)
+            remedy = "" if text is None else f". To store {text!r}, pass types={{{name!r}: {type(text).__name__}}}"
             raise ValueError(
                 f"cannot store None in {name!r}: {cls.__name__}() replaces None with another value. Fill in the "
                 "cell, skip the column, or declare the attribute itself as optional, in the class or in types="
+                f"{remedy}"
             )
         else:
             is_doubtful = not is_constructed and not any(each is None for each in self.stored_values(name))

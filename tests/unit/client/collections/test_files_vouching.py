@@ -310,6 +310,27 @@ def test_a_new_row_outweighs_a_member_with_another_empty_value(connection, defin
     assert [things[code].value for code in range(3)] == [other, empty, empty]
 
 
+@pytest.mark.parametrize("old_values", [["a"], ["a", None]])
+def test_a_new_row_with_explicit_empty_text_does_not_decide_an_empty_cell(connection, define, old_values):
+    cls = define("self.code, self.value = code, value", "value=None", value=str)
+    dump_csv([cls(0), cls(2, "")], file := io.StringIO())
+    things = load(connection, [cls(*each) for each in enumerate(old_values)], file.getvalue())
+    assert (things[0].value, things[2].value) == (None, "")
+
+
+@pytest.mark.parametrize("escape_text", [False, True])
+def test_dumped_empty_text_that_the_constructor_replaces_can_be_loaded(connection, define, escape_text):
+    cls = define("self.code, self.value = code, value or 'x'", "value=None", value=str)
+    (member := cls(1)).value = ""
+    dump_csv([member], file := io.StringIO(), escape_text=escape_text)
+    options = {"escape_text": escape_text}
+    if not escape_text:  # the file then has the same cell for None
+        with pytest.raises(InvalidFile, match=r"pass types=\{'value': str\}"):
+            load(connection, [cls(0)], file.getvalue(), **options)
+        options["types"] = {"value": str}
+    assert load(connection, [cls(0)], file.getvalue(), **options)[1].value == ""
+
+
 @pytest.mark.parametrize("stored", ["value", "value or ''", "value or 'x'"])
 def test_an_update_without_evidence_warns_and_names_a_remedy(connection, define, caplog, stored):
     cls = define(f"self.code, self.value = code, {stored}", "value=None", value=str)
