@@ -168,6 +168,7 @@ class ActiveTransaction:
         # The records that merges have replaced. A further merge starts from such a record, because its base is
         # usually cached, whereas loading the base of the merged record would keep other commits waiting.
         self._unmerged: dict[bytes, Record] = {}
+        self._open_conflicts: dict[bytes, pb.Failure] = {}  # of the latest vote, by oid, until they are resolved
 
     @property
     def active(self) -> ActiveTransaction:
@@ -245,8 +246,20 @@ class ActiveTransaction:
         return objects
 
     def can_merge(self, oid: bytes) -> bool:
-        """Return whether a conflict on `oid` might be merged, as far as this attempt shows."""
-        return oid != self.conflict_oid and oid not in self._checks and self.has_resolver(oid)
+        """Return whether a conflict on `oid` might be merged, as far as this attempt shows.
+
+        A vote stops at the first conflict that it cannot merge, so this tries the merge of any later conflict.
+        Call it after the transaction has released its locks.
+        """
+        if oid == self.conflict_oid or oid in self._checks or not self.has_resolver(oid):
+            return False
+        if (failure := self._open_conflicts.get(oid)) is None:
+            return True
+        try:
+            self._merge(self._unmerged.get(oid) or self.records[oid], failure.serial, failure.data)
+        except Exception:  # no error may replace the transaction's ConflictError
+            return False
+        return True
 
     def has_resolver(self, oid: bytes) -> bool:
         """Return whether the transaction writes `oid`, and its class can merge. This imports no module."""
@@ -268,6 +281,7 @@ class ActiveTransaction:
             self._checks.pop(oid, None)
             self._resolved.pop(oid, None)
             self._unmerged.pop(oid, None)
+            self._open_conflicts.pop(oid, None)
             self._undo_bases.pop(oid, None)
             if self.blobs is not None:
                 self.blobs.discard(oid)
@@ -345,6 +359,7 @@ class ActiveTransaction:
                     reported.add(failure.oid)
                     if self._resolve(failure):
                         self._resolved[failure.oid] = None
+                    self._open_conflicts.pop(failure.oid, None)
                 if rounds >= MAX_VOTE_ROUNDS:
                     cluster.metrics.count_conflict("write")
                     raise self._conflict_error(conflicts[0])
@@ -420,8 +435,10 @@ class ActiveTransaction:
                 if not left or not self.prepare_retry(error):
                     raise to_zodb_error(error) from error
             else:
-                self._vote_sent = has_merged or not event.vote.conflicts  # otherwise nothing is locked
-                return body, event.vote.conflicts, address
+                conflicts = event.vote.conflicts
+                self._vote_sent = has_merged or not conflicts  # otherwise nothing is locked
+                self._open_conflicts = {each.oid: each for each in conflicts} if conflicts else {}
+                return body, conflicts, address
 
     def _vote_local(self, node: LocalNode, body: bytes) -> str:
         """Vote directly on an in-process node, and return its address.
@@ -510,8 +527,7 @@ class ActiveTransaction:
             self._put(Record(record.oid, committed, theirs))
             return True
         try:
-            with merging_for_undo(record.oid in self._undo_bases):
-                data = self.storage.tryToResolveConflict(failure.oid, committed, base, record.data, theirs)
+            data = self._merge(record, committed, theirs)
         except POSException.ConflictError:
             metrics.count_conflict("write")
             raise
@@ -520,6 +536,13 @@ class ActiveTransaction:
         if type(self.records) is dict:  # a spooled transaction may merge more than fits into memory
             self._unmerged[record.oid] = record
         return True
+
+    def _merge(self, record: Record, committed: bytes, theirs: bytes) -> bytes:
+        """Return the merge of `record` with the revision `committed`, or raise ConflictError."""
+        with merging_for_undo(record.oid in self._undo_bases):
+            return self.storage.tryToResolveConflict(
+                record.oid, committed, record.base_serial or Z64, record.data, theirs
+            )
 
     def _load_committed(self, failure: pb.Failure) -> bytes:
         """Load a conflicting record that was too large for the leader's response.

@@ -230,6 +230,28 @@ def test_only_a_first_retry_lets_others_change_what_can_merge(site, api, losses,
     assert [each.exception() for each in rivals.values()] == [None] * 4
 
 
+@pytest.mark.parametrize("api", ["zodb", "hex", "open"])
+@pytest.mark.parametrize("order", ["ast", "ats", "sat", "sta", "tas", "tsa"])
+def test_a_first_retry_reserves_every_reported_conflict_that_does_not_merge(site, api, order):
+    """A rival changes the same keys of the plain object a and the tree t, but another key of the tree s."""
+    db, manager = add_trees(site.open(api)), transaction.TransactionManager()
+    root = connect(db, manager).root()
+    for key in order:
+        root[key]["n"] += 1
+    with db.transaction() as connection:
+        for key, name in ("a", "n"), ("t", "n"), ("s", "other"):
+            connection.root()[key][name] = 5
+    with pytest.raises(ConflictError):
+        manager.commit()
+    manager.abort()
+    manager.begin()
+    site.in_thread(insert, db, "s").result(60)
+    rivals = [site.in_thread(insert, db, key) for key in "at"]
+    site.expect_reservations(3)
+    manager.abort()
+    assert [each.exception() for each in rivals] == [None, None]
+
+
 @both_apis
 def test_a_third_attempt_waits_for_an_earlier_first_retry_that_would_override_it(site, api):
     def increment_tree(connection):
