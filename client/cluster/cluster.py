@@ -723,10 +723,14 @@ class Cluster:
     ) -> tuple[pb.Event, str]:
         """Send an idempotent request, such as a vote, to the leader. Return the response and the leader's address.
 
-        `epoch` is the rollback epoch in which the transaction began.
+        `epoch` is the rollback epoch in which the transaction began. A vote that carries blobs is repeated without
+        them, so it fails with NO_UPLOAD as soon as the leader can take it. The caller then uploads the blobs.
         """
         seconds = self.wait_timeout if timeout is None else timeout
-        event, address = self._run(call.kind, leader_flow(self.context, call, seconds), epoch)
+        make_retry = partial(retry.without_blobs, call) if call.blobs else None
+        event, address = self._run(
+            call.kind, leader_flow(self.context, call, seconds, make_retry=make_retry), epoch
+        )
         if event.vote.conflicts:
             self._wait_for_winners(event.vote)
         return event, address

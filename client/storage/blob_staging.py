@@ -17,9 +17,10 @@ from typing import TYPE_CHECKING, Any
 
 from raftstorage.client.cluster.calls import blobs as remote
 from raftstorage.client.cluster.calls.blobs import BlobCarrier, SmallUpload, upload
-from raftstorage.client.routing.payload import Body, LargeBody
+from raftstorage.client.routing.payload import Body, BodyWithBlobs, LargeBody
 from raftstorage.proto import BLOB_CHUNK_BYTES, HISTORY_LEVEL
 from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.carried_blobs import CarriedBlob
 from raftstorage.proto.records import RecordClass, is_instance_record, record_class
 from raftstorage.proto.tids import Z64
 from raftstorage.proto.util.files import sync
@@ -52,7 +53,8 @@ class PendingBlobs:
         self._directory = directory
         self._paths: dict[bytes, Path] = {}
         self._uploaded: dict[bytes, pb.Blob] = {}
-        self._carrier = BlobCarrier(cluster)
+        self._carrier: BlobCarrier | None = BlobCarrier(cluster)  # None once blobs are no longer carried
+        self._carried: tuple[CarriedBlob, ...] = ()  # the blobs of the latest body
 
     def __len__(self) -> int:
         return len(self._paths)
@@ -65,7 +67,8 @@ class PendingBlobs:
         """Drop an object's blob file, because the object has been stored again or discarded."""
         path = self._paths.pop(oid, None)
         if (uploaded := self._uploaded.pop(oid, None)) is not None:
-            self._carrier.remove(uploaded.upload_id)
+            if self._carrier is not None:
+                self._carrier.remove(uploaded.upload_id)
             remote.discard_uploads(self._cluster, [uploaded.upload_id])
         if path is not None:
             self._directory.discard(path)
@@ -76,7 +79,7 @@ class PendingBlobs:
         Files in a durable blob directory are also synced.
         """
         for oid, path in self._paths.items():
-            if oid not in self._uploaded and self._carrier.has_room(path.stat().st_size):
+            if oid not in self._uploaded and self._carrier and self._carrier.has_room(path.stat().st_size):
                 with path.open("rb", buffering=0) as file:
                     if self._directory.is_durable:
                         sync(file.fileno())
@@ -90,7 +93,17 @@ class PendingBlobs:
     def attach_to(self, body: bytes | LargeBody) -> Body:
         """Add the blobs that `upload` has left to the body that refers to them."""
         with zodb_errors():
-            return self._carrier.attach_to(body, restored=False)
+            whole = body if self._carrier is None else self._carrier.attach_to(body, restored=False)
+        self._carried = whole.blobs if isinstance(whole, BodyWithBlobs) else ()
+        return whole
+
+    def stop_carrying(self) -> None:
+        """Upload the blobs that the latest body has carried, under the same ids. Later bodies carry none."""
+        wanted = {each.upload_id for each in self._uploaded.values()}
+        with zodb_errors():
+            blobs = (each for each in self._carried if each.upload_id in wanted)
+            remote.upload_carried_blobs(self._cluster, blobs, restored=False)
+        self._carrier, self._carried = None, ()
 
     def discard_uploads(self) -> None:
         """Free the uploads in the cluster. A later `upload` uploads all files again."""
@@ -103,7 +116,7 @@ class PendingBlobs:
 
     def _forget_uploads(self) -> None:
         self._uploaded.clear()
-        self._carrier = BlobCarrier(self._cluster)
+        self._carrier, self._carried = None, ()
 
     def commit(self, tid: bytes) -> None:
         """Move the files into the blob directory after the transaction has committed as `tid`.

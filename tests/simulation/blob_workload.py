@@ -63,6 +63,7 @@ class BlobLedger:
         data = rng.randbytes(rng.randrange(1, MAX_BLOB_BYTES))
         work.carry(oid, blob := CarriedBlob(rng.randbytes(16), data, crc(data)))
         self.carried[blob.upload_id] = b""
+        work.on_upload = lambda upload_id: self.carried.pop(upload_id, None)
 
     def expect_commit(self, work: Transaction) -> None:
         """Record that a transaction with carried blobs is about to send its Finish or Commit."""
@@ -174,7 +175,9 @@ class BlobWorkload:
                 work, one_phase=rng.random() < 0.3, before_commit=lambda: ledger.expect_commit(work)
             )
         except Refused as refused:
-            is_reliable = not older or (ledger.leads(refused.address) and not ledger.clocks_jump)
+            is_reliable = not (older or work.uploads_blobs) or (
+                ledger.leads(refused.address) and not ledger.clocks_jump
+            )
             if refused.failure.reason == pb.NO_UPLOAD and is_reliable:
                 raise Violation(f"a carried blob of {client.name} was lost: {refused}") from None
             client.world.counts["carried blobs in conflicts"] += refused.failure.reason == pb.CONFLICT

@@ -17,11 +17,13 @@ from raftstorage.client.cluster.snapshots.invalidations import InvalidationQueue
 from raftstorage.client.cluster.streams.replicas import Environment, Replicas
 from raftstorage.client.errors import ClientDisconnected, CommitOutcomeUnknown, StorageFull
 from raftstorage.client.routing import reads, retry
+from raftstorage.client.routing.blobs import Chunk, Upload
 from raftstorage.client.routing.leader import leader_flow
-from raftstorage.client.routing.payload import LargeBody
+from raftstorage.client.routing.payload import BodyWithBlobs, LargeBody
 from raftstorage.client.routing.retry import Call, Flow
 from raftstorage.client.storage.read.readahead import records_by_oid, store_in_cache
 from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.carried_blobs import CarriedBlob
 from raftstorage.proto.tids import Z64
 
 from tests.simulation.direct import SimDirectStreams
@@ -42,6 +44,17 @@ UNEXPECTED_REASONS = frozenset({pb.INVALID, pb.INTERNAL, pb.TOO_LARGE})
 @cache
 def metrics() -> Metrics:
     return Metrics("simulated", CollectorRegistry())
+
+
+class _CarriedSource:
+    """The upload of a carried blob, in one chunk."""
+
+    def __init__(self, blob: CarriedBlob) -> None:
+        self._chunk = Chunk(blob.data, blob.crc32c)
+
+    def chunk(self, offset: int, max_bytes: int) -> Chunk:
+        assert not offset
+        return self._chunk
 
 
 class SimInvalidationQueue(InvalidationQueue):
@@ -479,6 +492,29 @@ class SimClient:
         if leader is not None and (connection := self.replicas.connections.get(leader.address)) is not None:
             connection.send(Call("abort", pb.Abort(transaction_id=work.transaction_id)), None)
 
+    async def send_vote(
+        self, work: Transaction, ticket: int, has_merged: bool, epoch: int
+    ) -> tuple[pb.Event, str]:
+        """Send one vote as the client's `tpc.py` does: only the first request carries blobs."""
+        if work.has_voted and isinstance(work.body, BodyWithBlobs):
+            work.stop_carrying()
+            for blob in work.carried.values():
+                upload = Upload(
+                    self.context, _CarriedSource(blob), blob.upload_id, len(blob.data), LEADER_TIMEOUT_SECONDS
+                )
+                await self.run_flow(upload.run())
+            self.world.counts["carried blobs uploaded for another vote"] += 1
+        work.has_voted = True
+        vote = retry.vote_call(work.transaction_id, work.body, ticket, has_merged)
+        make_retry = partial(retry.without_blobs, vote) if vote.blobs else None
+        try:
+            flow = leader_flow(self.context, vote, LEADER_TIMEOUT_SECONDS, make_retry=make_retry)
+            return await self.run_flow(flow, epoch=epoch)
+        except Refused as refused:
+            if refused.failure.reason != pb.NO_UPLOAD or not vote.blobs:
+                raise
+        return await self.send_vote(work, ticket, has_merged, epoch)
+
     async def vote(self, work: Transaction) -> str:
         """Vote, resolving some conflicts, and return the address of the leader that voted. Raises as `commit`
         does.
@@ -487,10 +523,7 @@ class SimClient:
         # A second conflict is rare in these runs, so even a first vote may ask for a merge lock.
         has_merged = self.rng.random() < 0.5
         for left in reversed(range(resolving)):
-            vote = retry.vote_call(work.transaction_id, work.body, has_merged=has_merged)
-            event, voted_at = await self.run_flow(
-                leader_flow(self.context, vote, LEADER_TIMEOUT_SECONDS), epoch=self._transaction_epoch
-            )
+            event, voted_at = await self.send_vote(work, 0, has_merged, self._transaction_epoch)
             conflicts = event.vote.conflicts
             if (has_merged or not conflicts) and self.rng.random() < self.freeze_chance:
                 await asyncio.sleep(self.rng.choice((0.1, 3.0)))  # the lease of the locks lasts one second

@@ -10,14 +10,12 @@ import asyncio
 from collections.abc import Iterable, Sequence
 
 from raftstorage.client.errors import ClientDisconnected, ClusterError
-from raftstorage.client.routing import retry
-from raftstorage.client.routing.leader import leader_flow
 from raftstorage.client.routing.reservations import choose_hold_seconds, reserve_flow
 from raftstorage.client.routing.retry import Call
 from raftstorage.proto import LAST_TICKET
 from raftstorage.proto import storage_pb2 as pb
 
-from tests.simulation.client import LEADER_TIMEOUT_SECONDS, Refused, SimClient
+from tests.simulation.client import Refused, SimClient
 from tests.simulation.joint_bank import PAUSE_SECONDS, JointBank, Teller
 from tests.simulation.node import SimNode
 from tests.simulation.transaction import Transaction
@@ -174,10 +172,10 @@ class Contender(Teller):
 
 async def _send_vote(client: SimClient, work: Transaction, ticket: int) -> str:
     """Return the address of the leader that holds the vote, or "" if a reservation has turned the vote back."""
-    call = retry.vote_call(work.transaction_id, work.body, ticket, has_merged=client.rng.random() < 0.5)
-    flow = leader_flow(client.context, call, LEADER_TIMEOUT_SECONDS)
     try:
-        event, address = await client.run_flow(flow, epoch=client.invalidations.epoch)
+        event, address = await client.send_vote(
+            work, ticket, client.rng.random() < 0.5, client.invalidations.epoch
+        )
     except Refused as refused:
         if refused.failure.reason != pb.RESERVED:
             raise

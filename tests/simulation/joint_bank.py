@@ -228,7 +228,12 @@ class Teller:
                 client.invalidations.hold(list(work.writes))
             tid = await self._send(works, voters, delays)
         except (ClusterError, Refused) as error:
-            if isinstance(error, Refused) and error.failure.reason == pb.NO_UPLOAD and not ledgers[0].clocks_jump:
+            if (
+                isinstance(error, Refused)
+                and error.failure.reason == pb.NO_UPLOAD
+                and not ledgers[0].clocks_jump
+                and (ledgers[0].leads(error.address) or not any(work.uploads_blobs for work in works))
+            ):
                 raise Violation(f"a carried blob of a joint commit was lost: {error}") from None
             outcome: Outcome = "unknown" if isinstance(error, CommitOutcomeUnknown) else "refused"
             for client, work in pairs:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 
 from raftstorage.client.routing.payload import Body, BodyWithBlobs, Record, make_body
 from raftstorage.proto import storage_pb2 as pb
@@ -36,8 +36,12 @@ class Transaction:
         self._values = values
         self._part_bytes = part_bytes
         self._blobs = blobs
-        #: The blobs that the vote or commit carries, by oid.
+        #: The blobs that the first vote or the commit carries, by oid.
         self.carried: dict[bytes, CarriedBlob] = {}
+        self.has_voted = False
+        #: Whether the blobs in `carried` are uploaded instead, and what to call with each id before its upload.
+        self.uploads_blobs = False
+        self.on_upload: Callable[[bytes], object] = bytes
         self.checked = {oid: self._serial(oid) for oid in checks}
         self._make()
 
@@ -61,11 +65,18 @@ class Transaction:
         self._blobs, self.carried[oid], self._part_bytes = {**self._blobs, oid: reference}, blob, 0
         self._build_body()
 
+    def stop_carrying(self) -> None:
+        """Leave the blobs out of the body. The caller uploads them."""
+        self.uploads_blobs = True
+        for blob in self.carried.values():
+            self.on_upload(blob.upload_id)
+        self._build_body()
+
     def _build_body(self) -> None:
         records = {oid: self._record(oid, data) for oid, data in self.writes.items()}
         head = pb.Transaction(user=self._user.encode(), description=self.transaction_id)
         self.body: Body = make_body(head, records, self.checked, True, self._part_bytes)
-        if self.carried:
+        if self.carried and not self.uploads_blobs:
             assert isinstance(self.body, bytes)  # see `carry`
             self.body = BodyWithBlobs(self.body, tuple(self.carried.values()))
 

@@ -255,6 +255,8 @@ class ActiveTransaction:
             return False
         if (failure := self._open_conflicts.get(oid)) is None:
             return True
+        if not failure.data:  # the object was deleted, or is too large for the leader's response
+            return False
         try:
             self._merge(self._unmerged.get(oid) or self.records[oid], failure.serial, failure.data)
         except Exception:  # no error may replace the transaction's ConflictError
@@ -312,6 +314,10 @@ class ActiveTransaction:
         Raises RecordTooLarge if the transaction exceeds the cluster's limit.
         """
         if self.blobs is not None:
+            # Only the first body carries blobs, because the leader drops them with a vote that fails. The second
+            # body is built before the transaction can have a merge lock.
+            if self._has_body:
+                self.blobs.stop_carrying()
             for oid, blob in self.blobs.upload().items():
                 if (record := self.records[oid]).blob is not blob:
                     self.records[oid] = record._replace(blob=blob)
@@ -377,9 +383,10 @@ class ActiveTransaction:
     def commit(self, callback: Callable[[bytes], object]) -> tuple[bytes, list[bytes]]:
         """Commit in one phase. Return the tid, and the oids whose conflicts were resolved.
 
-        Falls back to a separate vote after a conflict.
+        Falls back to a separate vote after a conflict. A transaction with blobs always votes, because each
+        repetition of a Commit would have to carry them.
         """
-        if self.storage.cluster.local_node is None:
+        if self.storage.cluster.local_node is None and not self.blobs:
             try:
                 return VotedTransaction(self, self.build_body(), "", []).finish(callback), list(self._resolved)
             except POSException.ConflictError as error:
@@ -431,6 +438,11 @@ class ActiveTransaction:
                 event, address = (cluster.tracing or cluster).call_leader(call, epoch=self.epoch)
             except ClusterError as error:
                 _raise_if_turned_back(error)
+                if isinstance(error, RequestRefused) and error.reason == pb.NO_UPLOAD:
+                    if call.blobs:  # the vote was repeated without them; the other uploads need not be lost
+                        continue
+                    if has_merged:  # do not upload under a merge lock
+                        self.withdraw("")
                 left -= 1
                 if not left or not self.prepare_retry(error):
                     raise to_zodb_error(error) from error

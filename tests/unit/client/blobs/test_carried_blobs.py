@@ -13,8 +13,11 @@ from BTrees.Length import Length
 from raftstorage.client import ClientStorage
 from raftstorage.client.routing.payload import BodyWithBlobs
 from raftstorage.client.routing.retry import commit_call
+from raftstorage.node.transactions.coordinator import Coordinator
+from raftstorage.node.transactions.errors import busy, failure_event, missing_upload
 from raftstorage.node.transactions.uploads import UploadScheduler
 from raftstorage.proto import BLOB_CHUNK_BYTES, MAX_CARRIED_BLOBS, MAX_PART_BYTES
+from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.carried_blobs import CarriedBlob
 from raftstorage.proto.databases import MAX_JOINT_PARTICIPANTS
 from transaction import TransactionManager
@@ -81,6 +84,8 @@ def read_blobs(db):
 )
 def test_blobs_are_carried_if_they_fit(hosting, tmp_path, uploads, path, contents):
     sizes, padding, expected_uploads = CONTENTS[contents]
+    if path == "merge":  # only the first vote carries blobs
+        expected_uploads = len(sizes)
     blobs = [os.urandom(size) for size in sizes]
     storage = hosting.storage("main", blob_dir=str(tmp_path / "own"))
     if path == "copy":
@@ -110,6 +115,97 @@ def test_blobs_are_carried_if_they_fit(hosting, tmp_path, uploads, path, content
     assert len(uploads) == expected_uploads
     assert read_blobs(hosting.database("main", blob_dir=str(tmp_path / "other"))) == blobs
     assert not any(each.blobs.upload_bytes for each in hosting.nodes.nodes[1].driver.databases.engines.values())
+
+
+class Leader:
+    """Gives each vote or commit of the database "main" the next of `obstacles`, and observes the blob bytes."""
+
+    def __init__(self, monkeypatch, obstacles):
+        self.obstacles = list(obstacles)
+        self.requests = []  # for each vote, commit or chunk: its blob bytes, and whether a merge lock was held
+        self.had_merge_lock = False
+        begin, add_chunk, coordinators = Coordinator.begin, UploadScheduler.add_chunk, set()
+
+        def record(size):
+            is_locked = any(each._merge_locks.held for each in coordinators)
+            self.had_merge_lock |= is_locked
+            self.requests.append((size, is_locked))
+
+        def on_begin(coordinator, txn, now):
+            coordinators.add(coordinator)
+            record(sum(len(each.data) for each in txn.carried_blobs.values()))
+            is_rival = txn.transaction.description == b"rival"
+            if is_rival or not self.obstacles or (obstacle := self.obstacles.pop(0)) == "pass":
+                begin(coordinator, txn, now)
+            elif obstacle != "silence":
+                txn.reply(REJECTIONS[obstacle]())
+
+        monkeypatch.setattr(Coordinator, "begin", on_begin)
+        monkeypatch.setattr(
+            UploadScheduler, "add_chunk", lambda *args: (record(len(args[2].data)), add_chunk(*args))
+        )
+
+
+REJECTIONS = {
+    "busy": lambda: pb.Event(failure=busy("overloaded", retry_after_ms=1)),
+    "reserved": lambda: failure_event(pb.RESERVED, "reserved"),
+    "expired": lambda: missing_upload(bytes(8)),
+}
+
+
+@pytest.mark.parametrize("opener", [ZODB.DB, raftstorage.client.open], ids=["zodb", "open"])
+@pytest.mark.parametrize(
+    ("obstacles", "merges", "is_joint", "sendings"),
+    [
+        ("", 0, False, 1),
+        ("", 1, False, 2),
+        ("", 2, False, 2),
+        ("busy busy busy", 2, False, 2),
+        ("silence", 2, False, 2),
+        ("reserved", 2, False, 2),
+        ("pass busy reserved", 2, False, 2),
+        ("pass pass expired", 2, False, 3),
+        ("", 0, True, 1),
+        ("", 2, True, 2),
+        ("pass reserved", 0, True, 2),
+        ("reserved", 2, True, 2),
+    ],
+)
+def test_repeated_votes_upload_the_blobs_once_and_without_a_merge_lock(
+    hosting, tmp_path, monkeypatch, opener, obstacles, merges, is_joint, sendings
+):
+    def overtake():
+        if next(left, None) is not None:
+            with rival.transaction("rival") as connection:
+                connection.root()["counter"].change(1)
+
+    if "silence" in obstacles:
+        monkeypatch.setattr("raftstorage.client.routing.leader.MAX_DIRECT_WAIT_SECONDS", 0.05)
+    storage, blobs = hosting.storage("main", blob_dir=str(tmp_path / "own")), [os.urandom(1000)] * 2
+    db, left = hosting.enter_context(closing(opener(storage))), iter(range(merges))
+    write(db, counter=Length())
+    rival, merge = hosting.database("main", blob_dir=str(tmp_path / "rival")), storage.tryToResolveConflict
+    partner = hosting.database("partner", blob_dir=str(tmp_path / "partner"))
+    monkeypatch.setattr(storage, "tryToResolveConflict", lambda *args: (overtake(), merge(*args))[1])
+    leader = Leader(monkeypatch, obstacles.split())
+    with db.transaction() as connection:
+        connection.root()["blobs"] = [Blob(data) for data in blobs]
+        connection.root()["counter"].change(1)
+        if is_joint:
+            partner.open(connection.transaction_manager).root()["blobs"] = [Blob(data) for data in blobs]
+        overtake()
+    assert not leader.obstacles and leader.had_merge_lock == (merges == 2)
+    assert not any(size for size, is_locked in leader.requests if is_locked)
+    assert sum(size for size, _ in leader.requests) <= sendings * 2000 * (1 + is_joint)
+    assert read_blobs(rival) == blobs and (not is_joint or read_blobs(partner) == blobs)
+    assert not any(each.blobs.upload_bytes for each in hosting.nodes.nodes[1].driver.databases.engines.values())
+
+
+def test_a_busy_leader_does_not_cost_a_transaction_its_large_uploads(hosting, tmp_path, monkeypatch):
+    db, blobs = hosting.database("main", blob_dir=str(tmp_path)), [b"small", bytes(BLOB_CHUNK_BYTES + 1)]
+    leader = Leader(monkeypatch, ["busy"])
+    write(db, blobs=[Blob(data) for data in blobs])
+    assert sum(size for size, _ in leader.requests) == 2 * len(blobs[0]) + len(blobs[1])
 
 
 @pytest.mark.parametrize("size", [1000, BLOB_CHUNK_BYTES + 1], ids=["carried", "uploaded"])
