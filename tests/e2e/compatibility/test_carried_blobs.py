@@ -94,8 +94,10 @@ def test_a_commit_survives_a_failover_to_an_older_leader(site, monkeypatch, mome
     counter = connections[0].root()["counter"] = Length()
     manager.commit()
     counter.change(1)
-    with dbs[0].transaction() as other:
-        other.root()["counter"].change(1)
+    merges = moment in ("before the vote", "during a merge")  # after a merge, the commit would carry no blobs
+    if merges:
+        with dbs[0].transaction() as other:
+            other.root()["counter"].change(1)
     for connection in connections:
         connection.root()["blobs"] = [Blob(data) for data in blobs]
 
@@ -123,7 +125,7 @@ def test_a_commit_survives_a_failover_to_an_older_leader(site, monkeypatch, mome
         unknown = CommitOutcomeUnknown("mock", vote.transaction_id, vote._body, vote.active.epoch)
         unknown._participants = [each._replace(voted_at="") for each in vote._joint_participants]
         assert vote.storage.commit_outcome(unknown) == vote.storage.lastTransaction()
-    assert counter() == 2
+    assert counter() == 1 + merges
     for name in names:
         site.check(name, blobs)
 
