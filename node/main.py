@@ -28,6 +28,7 @@ from raftstorage.node.process.runtime import (
     EXIT_CORRUPT,
     EXIT_DIRECTORY,
     EXIT_FATAL,
+    SWITCH_INTERVAL_SECONDS,
     run_in_thread,
     trim_memory_until,
 )
@@ -52,10 +53,6 @@ log = logging.getLogger(__name__)
 EXIT_OPTIONS = 2
 EXIT_PORT = 4
 EXIT_NOT_JOINED = 6
-
-#: GIL switch interval. A thread that returns from fsync must reacquire the GIL. While the event loop is busy, that
-#: would take Python's full default interval of 5 ms and delay every commit.
-SWITCH_INTERVAL_SECONDS = 0.0002
 
 #: Base class of command-line usage errors. It is looked up through `BadParameter` because its import path differs
 #: between typer releases.

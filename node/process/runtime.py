@@ -35,6 +35,10 @@ EXIT_CORRUPT = 3
 EXIT_DIRECTORY = 5
 EXIT_FATAL = 70
 
+#: GIL switch interval. A thread that returns from fsync must reacquire the GIL. While the event loop is busy, that
+#: would take Python's full default interval of 5 ms and delay every commit.
+SWITCH_INTERVAL_SECONDS = 0.0002
+
 #: File descriptors reserved for RocksDB tables (see `engine.rocksdb`), log segments, snapshots, peers and
 #: the metrics port.
 RESERVED_FILES = 768

@@ -39,16 +39,17 @@ class DatabasesRefused(BackupError):
         self.reasons = reasons
 
 
-def restore_database(source: RestorePoint, target: Cluster, track: Tracker) -> bytes:
+def restore_database(source: RestorePoint, target: Cluster, track: Tracker, *, is_private: bool = False) -> bytes:
     """Restore one database into `target`, and return the last restored tid.
 
-    Raises BackupError unless `target` is empty, or holds the beginning of the same restore.
+    Raises BackupError unless `target` is empty, or holds the beginning of the same restore. For `is_private`, see
+    `restore_all`.
     """
     before = read_position(target)
     last = source.archive.read_despite_merges(source.point, partial(_find_position, source, target))
     begin_filling(target)
     with track(source) as on_progress:
-        restore_transactions(source.archive, source.point, target, on_progress, last)
+        restore_transactions(source.archive, source.point, target, on_progress, last, is_private=is_private)
     last = find_last_restored(source.archive, source.point, target)
     is_complete = partial(_has_earlier_records, source, target, last)
     if may_have_collected(target, before) and not source.archive.read_despite_merges(source.point, is_complete):
@@ -64,6 +65,8 @@ def restore_databases(
     catalog: Catalog,
     connect: Callable[[str], AbstractContextManager[Cluster]],
     track: Tracker,
+    *,
+    is_private: bool = False,
 ) -> dict[str, bytes]:
     """Restore each source into the database of its name, and return the latest tids by name.
 
@@ -97,7 +100,7 @@ def restore_databases(
     for source in sources:
         with connect(source.name) as target:
             try:
-                restored[source.name] = restore_database(source, target, track)
+                restored[source.name] = restore_database(source, target, track, is_private=is_private)
             # A tenant can cause these errors, for example with a tid in the year 3000.
             except (InvalidRequest, RecordTooLarge) as error:
                 refused[source.name] = str(error)

@@ -83,8 +83,13 @@ def restore_transactions(
     target: Cluster,
     on_progress: Callable[[int, int], object] | None = None,
     after: bytes = Z64,
+    *,
+    is_private: bool = False,
 ) -> None:
-    """Commit the backup's transactions after the tid `after`, up to `point`, to `target`."""
+    """Commit the backup's transactions after the tid `after`, up to `point`, to `target`.
+
+    For `is_private`, see `restore_all`.
+    """
     source = _Source(archive, point, after)
     earlier = latest = (0, 0)  # the transactions and bytes of the earlier attempts, and of all attempts
 
@@ -97,7 +102,7 @@ def restore_transactions(
     def restore_rest() -> bytes:
         nonlocal earlier
         earlier = latest
-        return restore_all(target, source, record_progress, DELIVERY_TIMEOUT_SECONDS)
+        return restore_all(target, source, record_progress, DELIVERY_TIMEOUT_SECONDS, is_private=is_private)
 
     with zodb_errors():
         if has_mark := has_backup_mark(archive):

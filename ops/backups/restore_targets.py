@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import os
 import shutil
-from collections.abc import Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, closing, contextmanager
+from collections.abc import Callable, Sequence
+from contextlib import AbstractContextManager
 from pathlib import Path
 
 from raftstorage.client.backup.archive import Archive
@@ -17,21 +16,17 @@ from raftstorage.client.cluster import Cluster
 from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.ops.backups.backup_set import BackupSet, RestorePoint, is_backup_set
 from raftstorage.ops.backups.cluster_restore import DatabasesRefused, restore_database, restore_databases
-from raftstorage.ops.backups.restore import build_directory, restore_into
+from raftstorage.ops.backups.private_node import PrivateNode
+from raftstorage.ops.backups.restore import build_directory
 from raftstorage.ops.backups.single import open_archive, track_restore
 from raftstorage.ops.connect.clusters import open_cluster
-from raftstorage.ops.local import LocalCluster
 from raftstorage.ops.output.errors import require_node
 from raftstorage.ops.output.terminal import echo
 from raftstorage.proto.addresses import join_database
 from raftstorage.proto.databases import DEFAULT_DATABASE
 from raftstorage.proto.periods import DoubtHandler, warn_of_doubt
-from raftstorage.proto.settings.node_settings import VARIABLE_PREFIX
 from raftstorage.proto.tids import Z64
 from raftstorage.proto.util.text import format_size
-
-#: How long the temporary node may take to flush its data when it stops.
-STOP_TIMEOUT_SECONDS = 600.0
 
 
 def select_one(
@@ -129,24 +124,14 @@ def restore_to_directory(
     database is left out, and without the default database no directory is created.
     """
     _announce_space(sources, directory)
-    if _is_default_only(sources):
-        with _track(sources[0]) as on_progress:
-            return {DEFAULT_DATABASE: restore_into(sources[0].archive, sources[0].point, directory, on_progress)}
-    # An embedded node opens only the default database, so the named ones need a node process.
-    require_node("raftstorage restore --all")
+    require_node("raftstorage restore --dir")
     refused: dict[str, str] = {}
-    with build_directory(directory) as path, _TemporaryNode(path) as node:
-
-        @contextmanager
-        def connect(name: str) -> Iterator[Cluster]:
-            cluster = Cluster(join_database(node.addresses, name), name="restore", wait_timeout=wait_timeout)
-            with closing(cluster):
-                cluster.open(timeout=wait_timeout)
-                yield cluster
-
-        catalog = Catalog(node.addresses, False, wait_timeout)
+    with build_directory(directory) as path, PrivateNode(path, wait_timeout) as node:
+        if _is_default_only(sources):
+            with node.connect(DEFAULT_DATABASE) as target:
+                return {DEFAULT_DATABASE: restore_database(sources[0], target, _track, is_private=True)}
         try:
-            restored = restore_databases(sources, catalog, connect, _track)
+            restored = restore_databases(sources, node.catalog, node.connect, _track, is_private=True)
         except DatabasesRefused as error:
             refused = error.reasons
             if sources[0].name in refused:
@@ -154,27 +139,10 @@ def restore_to_directory(
                     refused, "Nothing was restored: use --cluster for the other databases"
                 ) from None
             for name in refused:
-                catalog.drop(name, force=True)
-        node.stop_all(STOP_TIMEOUT_SECONDS)
+                node.catalog.drop(name, force=True)
     if refused:
         raise DatabasesRefused(refused, f"{directory} has only the other databases, which are complete")
     return restored
-
-
-class _TemporaryNode(LocalCluster):
-    """A single node on a loopback port, which creates the data directory `path`."""
-
-    def __init__(self, path: Path) -> None:
-        self._path = path
-        super().__init__(1)
-
-    def prefix(self, i: int) -> list[str]:
-        """Hide the variables that configure this machine's real node, such as the cluster to join."""
-        settings = [name for name in os.environ if name.startswith(VARIABLE_PREFIX)]
-        return ["env", *(word for name in settings for word in ("-u", name))] if settings else []
-
-    def command(self, i: int) -> list[str]:
-        return [*super().command(i)[:3], "--dir", str(self._path), "--listen", self.address(i), "--alone"]
 
 
 def _announce_space(sources: Sequence[RestorePoint], directory: Path) -> None:

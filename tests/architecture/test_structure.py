@@ -33,7 +33,7 @@ EMBEDDED = (
 NODE_LAYERS = (
     "diagnostics", "versions", "raft", "engine", "wal", "snapshots", "datadir", "options", "process", "rpc",
     "replica", "monitoring", "peers", "transactions", "pack", "membership", "service", "upkeep", "assembly",
-    "embedded", "node", "recover", "main", "__main__",
+    "embedded", "node", "private", "recover", "main", "__main__",
 )  # fmt: skip
 #: The same for the client. `__init__` exports the public API, which only the pytest plugin may import.
 CLIENT_LAYERS = (

@@ -214,7 +214,7 @@ def during_restore(rig):
         choices = steps[rig.number % 2]
         if rig.number % 4 == 1:
             choices = _select_steps(choices, "rename in _fill_directory")
-        elif rig.number % 8 < 6:  # the other steps are those of the embedded node, as in other kinds
+        elif rig.number % 8 < 6:  # the other steps come while the node writes, as in other kinds
             choices = _select_steps(choices, "build_directory")
         rig.cut_during(choices, *command)
         if not (target / "node.json").exists():

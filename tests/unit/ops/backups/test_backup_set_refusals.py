@@ -118,8 +118,7 @@ def test_databases_are_not_restored_in_place_without_a_common_point(hosting, bac
 
 def test_no_data_is_left_if_the_default_database_is_refused(backup, tmp_path, monkeypatch):
     refusal = DatabasesRefused({"1": "invalid tid"}, "")
-    monkeypatch.setattr(restore_targets, "_TemporaryNode", lambda path: nullcontext(Mock()))
-    monkeypatch.setattr(restore_targets, "Catalog", Mock())
+    monkeypatch.setattr(restore_targets, "PrivateNode", lambda *_: nullcontext(Mock()))
     monkeypatch.setattr(restore_targets, "restore_databases", Mock(side_effect=refusal))
     assert "Nothing was restored" in run("restore", backup, "--all", "--dir", tmp_path / "new", status=1)
     assert not list(tmp_path.glob("*new*/*"))

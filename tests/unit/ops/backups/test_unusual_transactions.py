@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-from contextlib import closing
+from contextlib import closing, nullcontext
 
 import pytest
 from raftstorage.client import ClientStorage
 from raftstorage.client.backup.locations import open_store
 from raftstorage.client.backup.stores import BackupError
-from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.ops.backups.backup_set import BackupSet
-from raftstorage.ops.backups.restore_targets import _TemporaryNode, restore_to_cluster
+from raftstorage.ops.backups.cluster_restore import restore_database
+from raftstorage.ops.backups.private_node import PrivateNode
+from raftstorage.ops.backups.restore_targets import restore_to_cluster, select_one
 from raftstorage.ops.backups.set_job import BackupSetJob
 from raftstorage.proto.tids import MAX_CLIENT_TID, Z64
 
@@ -66,11 +67,13 @@ def test_directory_keeps_the_other_databases_and_nothing_of_a_refused_one(hostin
     last, backup = hosting.database("b").lastTransaction(), tmp_path / "backup"
     back_up(hosting, tmp_path, [(MAX_CLIENT_TID, " "), (None, " ")])
     assert "cannot restore a " in run("restore", backup, "--all", "--dir", tmp_path / "restored", status=1)
-    with _TemporaryNode(tmp_path / "restored") as node:
-        catalog = Catalog(node.addresses, timeout=SECONDS)
+    with PrivateNode(tmp_path / "restored", SECONDS) as node:
+        catalog = node.catalog
         assert {each.name: each.last_tid for each in catalog.list().databases} == {"1": Z64, "b": last}
         catalog.create("a")
-        run("restore", backup, "--storage", "a", "--at", MAX_CLIENT_TID.hex(), "--cluster", f"{node.addresses}/a")
+        with node.connect("a") as target:
+            earlier = select_one(str(backup), "a", MAX_CLIENT_TID.hex())
+            assert restore_database(earlier, target, lambda _: nullcontext()) == MAX_CLIENT_TID
 
 
 @pytest.mark.thorough

@@ -1,0 +1,88 @@
+"""A node that creates a data directory for one command, such as a restore, and serves nobody else.
+
+Usage: `python -m raftstorage.node.private DIR SOCKET`.
+
+The node listens only on the Unix socket, and reads no options from the environment. As in an embedded database,
+its member has no address until the directory is served.
+
+The node prints a line when it accepts commits. It stops cleanly when it reads a byte from standard input. If
+standard input ends instead, the command is gone: the node removes the socket's directory and exits immediately.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import gc
+import logging
+import os
+import sys
+import threading
+from contextlib import suppress
+from pathlib import Path
+
+from raftstorage.node.embedded.node import CACHE_BYTES, LOG_KEEP_BYTES
+from raftstorage.node.node import Node
+from raftstorage.node.options import NodeOptions
+from raftstorage.node.process.runtime import EXIT_FATAL, SWITCH_INTERVAL_SECONDS
+from raftstorage.proto.addresses import UNIX_PREFIX
+from raftstorage.proto.util.event_loop import new_event_loop
+from raftstorage.proto.util.malloc import keep_freed_memory
+from raftstorage.proto.util.open_files import raise_open_files_limit
+
+
+class _PrivateOptions(NodeOptions):
+    """The options of a node that has no network address."""
+
+    def _check_addresses(self) -> None:
+        """Accept a Unix socket as `listen`."""
+
+    @property
+    def advertised(self) -> str:
+        return ""
+
+
+def _watch_input(socket: Path, loop: asyncio.AbstractEventLoop, stop: asyncio.Event) -> None:
+    """Act on standard input. This runs in a thread, so that a blocked event loop cannot leave an orphan."""
+    while os.read(0, 1):
+        loop.call_soon_threadsafe(stop.set)
+    with suppress(OSError):
+        socket.unlink(missing_ok=True)
+        socket.parent.rmdir()
+    os._exit(EXIT_FATAL)
+
+
+async def _serve(directory: Path, socket: Path) -> None:
+    stop = asyncio.Event()
+    threading.Thread(target=_watch_input, args=(socket, asyncio.get_running_loop(), stop), daemon=True).start()
+    options = _PrivateOptions(
+        node_id=0,
+        directory=directory,
+        listen=f"{UNIX_PREFIX}{socket}",
+        alone=True,
+        insecure=True,  # the permissions of the socket's directory replace TLS
+        cache_bytes=CACHE_BYTES,
+        log_keep_bytes=LOG_KEEP_BYTES,
+    )
+    node = Node(options)
+    await node.start()
+    await node.wait_until_leader()
+    gc.freeze()  # garbage collections need not scan the objects of the startup
+    os.write(1, b"ready\n")
+    await stop.wait()
+    await node.stop()
+
+
+def main(directory: str, socket: str) -> None:
+    logging.basicConfig(format="%(message)s", level=logging.WARNING)
+    sys.setswitchinterval(SWITCH_INTERVAL_SECONDS)
+    raise_open_files_limit()
+    keep_freed_memory()
+    try:
+        with asyncio.Runner(loop_factory=new_event_loop) as runner:
+            runner.run(_serve(Path(directory), Path(socket)))
+    except Exception as error:
+        sys.exit(str(error) or type(error).__name__)
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

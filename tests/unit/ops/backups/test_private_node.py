@@ -1,0 +1,198 @@
+"""`restore --dir` writes through a node process that nobody else can reach, and that never outlives it."""
+
+from __future__ import annotations
+
+import os
+import signal
+import stat
+import subprocess
+import sys
+import tempfile
+from contextlib import closing, contextmanager, suppress
+from pathlib import Path
+
+import pytest
+from raftstorage.client import Blob, ClientStorage
+from raftstorage.client import open as open_database
+from raftstorage.client.backup.stores import BackupError
+from raftstorage.client.cluster import Cluster
+from raftstorage.client.storage.commit import restore as bulk_restore
+from raftstorage.ops.backups import restore_targets
+from raftstorage.ops.backups.private_node import PrivateNode
+from raftstorage.ops.backups.restore import restore_into
+from raftstorage.ops.backups.restore_targets import restore_to_cluster, restore_to_directory, select_one
+from raftstorage.proto import BLOB_CHUNK_BYTES
+
+from tests.support.in_process import SECONDS
+from tests.support.ledger import run
+from tests.support.polling import wait_for
+from tests.unit.node.databases import start_nodes
+
+pytestmark = [pytest.mark.integration, pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")]
+
+#: Longer than any test may run, so that a test fails if it waits for a node that is gone.
+FOREVER = 3600.0
+
+
+@pytest.fixture(scope="module")
+def backup(tmp_path_factory):
+    """A backup that begins with packed transactions, and has blobs of each size."""
+    path = tmp_path_factory.mktemp("backup")
+    with open_database(address := f"embedded:{path}/data", blob_dir=path / "blobs") as db:
+        for number, size in enumerate([0, 10, BLOB_CHUNK_BYTES + 1, None, None, None] * 4):
+            with db.transaction() as connection:
+                connection.root()[number] = number if size is None else Blob(os.urandom(size))
+            if number == 12:
+                db.pack()
+    run("backup", path / "backup", "--cluster", address)
+    return str(path / "backup")
+
+
+@pytest.fixture
+def temporary(tmp_path, monkeypatch):
+    """The temporary directory. Its path is too long for a socket address."""
+    (path := tmp_path / ("t" * 110)).mkdir()
+    monkeypatch.setattr(tempfile, "tempdir", str(path))
+    monkeypatch.setenv("TMPDIR", str(path))
+    return path
+
+
+def find_nodes(directory):
+    """Return the pids of the private nodes below `directory`."""
+    found = []
+    for path in Path("/proc").glob("[0-9]*/cmdline"):
+        with suppress(OSError):
+            if b"raftstorage.node.private\0" + bytes(directory) in path.read_bytes():
+                found.append(int(path.parent.name))
+    return found
+
+
+def read_history(directory):
+    with closing(ClientStorage(f"embedded:{directory}", blob_dir=f"{directory}-blobs")) as storage:
+
+        def read_blob(record):
+            return record.blob and Path(storage.loadBlob(record.oid, record.tid)).read_bytes()
+
+        history = [(t.tid, t.status, [(r.oid, r.data, read_blob(r)) for r in t]) for t in storage.iterator()]
+        return history, len(storage)
+
+
+def on_progress(monkeypatch, callback):
+    """Call `callback` whenever a transaction has been restored."""
+
+    @contextmanager
+    def track(*_):
+        yield lambda *_: callback()
+
+    monkeypatch.setattr(restore_targets, "track_restore", track)
+
+
+def test_result_equals_that_of_an_embedded_node_whatever_the_environment(backup, tmp_path, temporary, monkeypatch):
+    source = select_one(backup, "", "")
+    restore_into(source.archive, source.point, tmp_path / "embedded")
+    with monkeypatch.context() as patch:
+        for name in ("CONFIG", "TLS", "TOKENS", "JOIN", "LISTEN", "METRICS", "BACKUP", "MAX_RECORD_BYTES"):
+            patch.setenv(f"RAFTSTORAGE_{name}", str(tmp_path / "missing"))
+        restore_to_directory([source], tmp_path / "a, b", SECONDS)
+    assert not find_nodes(tmp_path) and not list(temporary.iterdir())
+    restored = (tmp_path / "a, b").rename(tmp_path / "restored")
+    assert "127.0.0.1" not in (restored / "node.json").read_text()
+    history, count = read_history(restored)
+    assert (history, count) == read_history(tmp_path / "embedded")
+    assert {status for _, status, _ in history} == {"p", " "}
+    assert sum(bool(blob) for _, _, records in history for _, _, blob in records) == 8
+
+
+@pytest.mark.parametrize("has_temporary_directory", [True, False])
+def test_only_this_user_can_reach_the_node(tmp_path, temporary, has_temporary_directory):
+    if not has_temporary_directory:
+        temporary.rmdir()
+    with PrivateNode(tmp_path / "node", SECONDS) as node:
+        assert [each.name for each in node.catalog.create(["shop"]).databases] == ["1", "shop"]
+        (socket,) = (each for each in tmp_path.rglob("*") if each.is_socket())
+        assert stat.S_IMODE(socket.parent.stat().st_mode) == 0o700
+        (pid,) = find_nodes(tmp_path)
+        descriptors = set()
+        for each in Path(f"/proc/{pid}/fd").iterdir():
+            with suppress(FileNotFoundError):
+                descriptors.add(str(each.readlink()))
+        tables = (table.read_text().splitlines()[1:] for table in Path(f"/proc/{pid}/net").glob("tcp*"))
+        assert descriptors.isdisjoint(f"socket:[{row.split()[9]}]" for rows in tables for row in rows)
+    assert not socket.parent.exists()
+
+
+def test_node_that_cannot_start_gives_its_reason(tmp_path):
+    (tmp_path / "file").touch()
+    with pytest.raises(BackupError, match=r"(?s)exit code 1.*file/node"), PrivateNode(tmp_path / "file/node", 1):
+        pass
+
+
+@pytest.mark.parametrize("fault", ["the node is killed", "Ctrl-C"])
+def test_fault_leaves_nothing(backup, tmp_path, temporary, monkeypatch, fault):
+    def fail():
+        if fault == "Ctrl-C":
+            raise KeyboardInterrupt
+        for pid in find_nodes(tmp_path):
+            os.kill(pid, signal.SIGKILL)
+
+    on_progress(monkeypatch, fail)
+    expected = (
+        pytest.raises(KeyboardInterrupt) if fault == "Ctrl-C" else pytest.raises(BackupError, match="killed")
+    )
+    with expected:
+        restore_to_directory([select_one(backup, "", "")], tmp_path / "restored", FOREVER)
+    assert not find_nodes(tmp_path) and list(tmp_path.rglob("*")) == [temporary]
+
+
+def test_node_that_does_not_stop_cleanly_fails_the_restore(tmp_path):
+    with pytest.raises(BackupError, match="signal 15"), PrivateNode(tmp_path / "node", SECONDS):
+        os.kill(*find_nodes(tmp_path), signal.SIGTERM)
+
+
+KILLED_COMMAND = """
+import os, sys
+from contextlib import nullcontext
+from pathlib import Path
+from raftstorage.ops.backups import restore_targets as targets
+
+targets.track_restore = lambda *_: nullcontext(lambda *_: (print(flush=True), os.read(0, 1)))
+targets.restore_to_directory([targets.select_one(sys.argv[1], "", "")], Path(sys.argv[2]), 60)
+"""
+
+
+def test_killed_command_leaves_no_node_and_can_be_repeated(backup, tmp_path, temporary):
+    command = [sys.executable, "-c", KILLED_COMMAND, backup, tmp_path / "restored"]
+    with subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE) as process:
+        assert process.stdout.readline()
+        assert find_nodes(tmp_path)
+        process.kill()
+    wait_for(lambda: not find_nodes(tmp_path), "the node to exit")
+    assert not list(temporary.iterdir())
+    run("restore", backup, "--dir", tmp_path / "restored")
+    assert sorted(tmp_path.iterdir()) == [tmp_path / "restored", temporary]
+
+
+@pytest.mark.parametrize(
+    ("target", "window_bytes", "expected"),
+    [("cluster", 1 << 30, 2), ("directory", 1 << 30, 5), ("directory", 1, 1)],
+)
+def test_only_a_private_node_gets_the_larger_window(backup, tmp_path, monkeypatch, target, window_bytes, expected):
+    monkeypatch.setattr(bulk_restore, "WINDOW_TRANSACTIONS", 2)
+    monkeypatch.setattr(bulk_restore, "PRIVATE_WINDOW_TRANSACTIONS", 5)
+    monkeypatch.setattr(bulk_restore, "WINDOW_BYTES", window_bytes)
+    post, in_flight, counts = Cluster.post, [], []
+
+    def record_post(cluster, address, call, *arguments):
+        if call.kind == "commit":
+            in_flight.append(call)
+            counts.append(len(in_flight))
+        return post(cluster, address, call, *arguments)
+
+    monkeypatch.setattr(Cluster, "post", record_post)
+    on_progress(monkeypatch, in_flight.pop)
+    if target == "directory":
+        restore_to_directory([select_one(backup, "", "")], tmp_path / "restored", SECONDS)
+    else:
+        with start_nodes(tmp_path / "nodes", 1) as nodes:
+            restore_to_cluster([select_one(backup, "", "")], nodes.addresses, SECONDS)
+    assert max(counts) == expected
