@@ -1,9 +1,10 @@
-"""The only voter of the preferred zone has a bad disk."""
+"""The only voter of the preferred zone has a bad disk, and the check that transfers end can fail."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
+from unittest import mock
 
 from raftstorage.node.replica.transfer_policy import ZoneSettings
 
@@ -45,3 +46,11 @@ def test_the_other_nodes_learn_that_a_leader_gave_up_for_a_stalled_disk() -> Non
 
     run([Fault(0.0, "hang the disk of", (NEAR,), 3.0)], 6.0, observe)
     assert not known[0] and known[-1]
+
+
+def test_the_checker_notices_leadership_that_never_settles() -> None:
+    simulation = Simulation(Plan("zones", 3, 1, 1.0, 0.1, NetworkConditions(), (), has_leader_zone=True))
+    for node in simulation.nodes.values():
+        node.zones = replace(node.zones, zone="a", leader_zone="a")
+    with mock.patch.object(ZoneSettings, "is_outside", True):
+        assert "leadership still moves" in simulation.run().failure
