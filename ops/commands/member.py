@@ -144,8 +144,9 @@ def transfer_leader(
 ) -> None:
     """Transfer leadership to another voter.
 
-    With the node option --leader-zone, leadership may return to the old leader after ten minutes. To keep it away
-    for longer, restart that node without the option.
+    With the node option --leader-zone, leadership may return to the old leader after ten minutes, and to another
+    voter of that zone after 30 s. To keep it away from a node for longer, or on a node outside the zone, first
+    restart that node without the option.
     """
     request = pb.TransferLeaderRequest(to_node=to)
     reply = members.call_leader(split_location(addresses)[0], timeout, "TransferLeader", request)
