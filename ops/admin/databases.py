@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, NamedTuple
@@ -84,18 +83,18 @@ def run_on_databases(
     raise typer.Exit(1 if 1 in codes else max(codes, default=0))
 
 
-def resolve_storage_name(addresses: str, name: str, timeout: float) -> str:
+def resolve_storage_name(addresses: str, name: str, timeout: float, *, is_required: bool) -> str:
     """Return the database that an application opens with `?storage=NAME`, as addresses with or without /NAME.
 
     Earlier releases ignored that option, so it selects the default database until a named one is created. If no
-    node responds at first, a leader gets the rest of `timeout`. The command has then had its wait, so this raises
-    CommandError. If `timeout` is 0, the command itself reports that no node responds.
+    node responds at first, a leader gets all of `timeout`, which one slow response may need. The command has then
+    had its wait, so this raises CommandError if `is_required`. Otherwise the command reports the silent nodes.
     """
-    deadline = time.monotonic() + timeout
+    attempts = [(False, RESOLVE_TIMEOUT_SECONDS), (True, RESOLVE_TIMEOUT_SECONDS)]
+    if timeout > RESOLVE_TIMEOUT_SECONDS:
+        attempts.append((False, timeout))
     silence = None
-    for allow_stale, is_last in ((False, False), (True, False), (False, True)):
-        if (seconds := deadline - time.monotonic() if is_last else RESOLVE_TIMEOUT_SECONDS) <= 0:
-            break
+    for allow_stale, seconds in attempts:
         try:
             reply = Catalog(addresses, timeout=seconds).list(allow_stale=allow_stale)
         except ClientDisconnected as error:
@@ -112,7 +111,7 @@ def resolve_storage_name(addresses: str, name: str, timeout: float) -> str:
                 err=True,
             )
         return addresses
-    if timeout:
+    if is_required:
         raise CommandError(
             f"cannot find out which database storage={name} selects: {silence}. See `raftstorage status`, or use "
             "a longer --timeout"

@@ -152,11 +152,11 @@ class _StorageUri(DeferredOption):
 
     __slots__ = ()
 
-    def resolve(self, timeout: float) -> str:
+    def resolve(self, timeout: float, *, is_required: bool) -> str:
         from raftstorage.ops.admin.databases import resolve_storage_name
 
         addresses, _, name = self.partition("/")
-        return resolve_storage_name(addresses, name, timeout)
+        return resolve_storage_name(addresses, name, timeout, is_required=is_required)
 
 
 class _EmbeddedStorageUri(DeferredOption):
@@ -170,7 +170,7 @@ class _EmbeddedStorageUri(DeferredOption):
         self._name = name
         return self
 
-    def resolve(self, timeout: float) -> str:
+    def resolve(self, timeout: float, *, is_required: bool) -> str:
         from raftstorage.ops.admin.databases import check_embedded_storage_name
 
         check_embedded_storage_name(str(self), self._name)

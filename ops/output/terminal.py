@@ -62,8 +62,11 @@ class DeferredOption(str):
 
     __slots__ = ()
 
-    def resolve(self, timeout: float) -> str:
-        """Return the value that the command receives. `timeout` is its time to wait for the cluster, or 0."""
+    def resolve(self, timeout: float, *, is_required: bool) -> str:
+        """Return the value that the command receives. `timeout` is the command's --timeout, or 0.
+
+        If `is_required`, a silent cluster is an error, because the command would only wait for it again.
+        """
         raise NotImplementedError
 
 
@@ -89,7 +92,7 @@ def cli_command(command: Callable[P, None]) -> Callable[P, None]:
             with _exit_on_signals():
                 for name, value in kwargs.items():
                     if isinstance(value, DeferredOption):
-                        kwargs[name] = value.resolve(0.0 if is_per_node else timeout)
+                        kwargs[name] = value.resolve(timeout, is_required=bool(timeout) and not is_per_node)
                 command(*args, **kwargs)
         except KeyboardInterrupt:
             raise typer.Exit(130) from None

@@ -106,8 +106,19 @@ def test_clients_does_not_take_silence_for_an_empty_list(node, delay, arguments)
 def test_a_storage_name_waits_for_a_slow_catalog(tmp_path, delay):
     with closing(Nodes(tmp_path, count=1)) as nodes:
         delay("Databases", SLOW_SECONDS)
-        status, output = run("log", f"raftstorage://{nodes.addresses}?storage=main")
-    assert status == 0, output
+        for command in ("log", "clients"):
+            status, output = run(command, f"raftstorage://{nodes.addresses}?storage=main")
+            assert (status, "unknown whether" in output) == (0, False), output
+
+
+@pytest.mark.parametrize("command", ["log", "status"])
+def test_one_request_for_a_storage_name_gets_the_whole_timeout(stopped_uri, command, monkeypatch):
+    timeouts = []
+    monkeypatch.setattr(
+        databases, "Catalog", lambda nodes, timeout: timeouts.append(timeout) or Catalog(nodes, timeout=timeout)
+    )
+    run(command, stopped_uri, timeout=0.1)
+    assert timeouts == [SHORT_SECONDS, SHORT_SECONDS, 0.1]
 
 
 @pytest.fixture
@@ -127,8 +138,8 @@ def test_a_command_does_not_start_once_its_storage_name_has_used_up_the_timeout(
 
 
 @pytest.mark.parametrize("command", ["status", "top", "clients", "database list"])
-def test_a_command_that_reports_silent_nodes_does_not_first_wait_for_a_leader(stopped_uri, command):
-    status, output = run(*command.split(), "--cluster", stopped_uri)
+def test_a_command_that_reports_silent_nodes_starts_without_its_storage_name(stopped_uri, command):
+    status, output = run(*command.split(), "--cluster", stopped_uri, timeout=0.1)
     assert (status, "cannot find out" in output, "unknown whether" in output) == (1, False, True), output
 
 
