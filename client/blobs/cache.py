@@ -423,7 +423,7 @@ def _check_cluster_marker(
 def _read_or_create_marker(path: Path, text: str, staging: StagingDirectory) -> str:
     """Return the content of a marker file, first creating it with `text` if it does not exist.
 
-    If several processes race, only one of them creates the file.
+    If several processes race, only one of them creates the file. Raises OSError for a dangling link.
     """
     pause = threading.Event()
     deadline = time.monotonic() + MARKER_WRITE_TIMEOUT_SECONDS
@@ -448,6 +448,9 @@ def _read_or_create_marker(path: Path, text: str, staging: StagingDirectory) -> 
             finally:
                 os.close(descriptor)
             return text
+        if path.is_symlink() and not path.exists():
+            message = "the blob directory's marker is a dangling symbolic link. Restore its target, or delete it"
+            raise FileExistsError(errno.EEXIST, message, str(path))
 
 
 def _replace_marker(path: Path, text: str, staging: StagingDirectory) -> None:

@@ -268,6 +268,19 @@ def test_a_marker_left_empty_by_a_power_failure_is_rewritten(
     assert (tmp_path / "blobs" / ".cluster").read_text() == CLUSTER
 
 
+@pytest.mark.parametrize("name", [".cluster", ".layout", ".history"])
+def test_a_marker_that_is_a_dangling_link_is_refused(opened, tmp_path, name):
+    opened().check_timeline("first", ())
+    marker, target = tmp_path / "blobs" / name, tmp_path / "target"
+    marker.rename(target)
+    marker.symlink_to(target)
+    opened().check_timeline("first", ())
+    target.unlink()
+    with pytest.raises(OSError, match="dangling symbolic link"):
+        opened().check_timeline("first", ())
+    assert not target.exists()
+
+
 def test_the_cache_layout_matches_zeo(opened: Callable[..., BlobDirectory], tmp_path: Path) -> None:
     for number in (0, 1, 996, 997, 123_456_789):
         names = [layout.getBlobFilePath(p64(number), SERIAL) for layout in (CacheLayout(), BlobCacheLayout())]
