@@ -5,6 +5,7 @@ Other machines may not see these locks: NFS mounted with `nolock` or `local_lock
 
 from __future__ import annotations
 
+import errno
 import fcntl
 import os
 from contextlib import suppress
@@ -39,6 +40,8 @@ class FileLock:
                 return None
             except OSError as error:
                 os.close(descriptor)
+                if error.errno == errno.EBADF:  # NFS locks only a file that is open for writing
+                    raise PermissionError(errno.EACCES, os.strerror(errno.EACCES), str(path)) from error
                 message = f"{error.strerror}. The path must be on a file system that supports locks"
                 raise OSError(error.errno, message, str(path)) from error
             except BaseException:

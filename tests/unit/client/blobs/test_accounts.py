@@ -1,5 +1,7 @@
 """A site keeps working after root has used its blob directory. The site runs under a real second account."""
 
+import errno
+import fcntl
 import os
 import random
 import shutil
@@ -152,6 +154,24 @@ def test_the_lock_of_root_excludes_the_site_only_while_it_is_held(home, owner, m
     with as_site():
         assert save_cache(home / "cache")
         assert save_cache(home / "cache")
+
+
+def test_the_site_evicts_on_nfs_although_it_cannot_take_the_lock_of_root(home, monkeypatch):
+    """A mock of NFS, which refuses an exclusive lock on a file that is not open for writing."""
+    flock = fcntl.flock
+
+    def lock_like_nfs(descriptor, operation):
+        if fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_ACCMODE == os.O_RDONLY:
+            raise OSError(errno.EBADF, os.strerror(errno.EBADF))
+        flock(descriptor, operation)
+
+    monkeypatch.setattr(fcntl, "flock", lock_like_nfs)
+    with as_site(), open_directory(home):
+        create_files(home, LEFTOVERS["cached file"])
+    create_files(home, LEFTOVERS["eviction lock"])
+    with as_site(), open_directory(home, size=1):
+        pass
+    assert not list(home.glob("*/*.blob"))
 
 
 def lock_data_directory(path):
