@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from raftstorage.client.errors import CacheResumeFailed, ClientDisconnected, RequestRefused, WrongCluster
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tids import Z64, next_tid
+from raftstorage.proto.util.forks import identify_process
 
 from ..cache import RecordCache
 from ..cluster import Call, Cluster
@@ -126,12 +127,12 @@ class CacheSaver:
         self._closed = threading.Event()
         self._thread = threading.Thread(target=self._run, name="raftstorage-cache", daemon=True)
         self._thread.start()
-        self._pid = os.getpid()
+        self._process = identify_process()
         atexit.register(self.close)
 
     def close(self) -> None:
         """Save the cache and close the file. Does nothing the second time, or in a forked child."""
-        if not self._closed.is_set() and self._pid == os.getpid():
+        if not self._closed.is_set() and self._process == identify_process():
             self._closed.set()
             atexit.unregister(self.close)
             self._thread.join()

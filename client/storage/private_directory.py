@@ -8,17 +8,19 @@ import tempfile
 import weakref
 from pathlib import Path
 
+from raftstorage.proto.util.forks import identify_process
+
 
 class PrivateDirectory:
     """A temporary directory that only this user can read. It is removed at exit, but not by a forked child."""
 
     def __init__(self, prefix: str) -> None:
         self.path = Path(tempfile.mkdtemp(prefix=prefix))
-        self.remove = weakref.finalize(self, self._remove, self.path, os.getpid())
+        self.remove = weakref.finalize(self, self._remove, self.path, identify_process())
 
     @staticmethod
-    def _remove(path: Path, pid: int) -> None:
-        if pid == os.getpid():
+    def _remove(path: Path, creator: tuple[int, int]) -> None:
+        if creator == identify_process():
             shutil.rmtree(path, ignore_errors=True)
 
     def ensure_exists(self) -> None:

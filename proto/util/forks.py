@@ -13,6 +13,7 @@ from os import getpid
 
 _pid = getpid()  # the process that the state belongs to
 _pid_at_fork = 0  # the value of `_pid` when the latest `os.fork()` began
+_generation = 0  # distinguishes a child from a parent that has the same pid
 _resets: list[Callable[[], object]] = []
 _locks: dict[int, threading.RLock] = {}  # by pid, because a thread of the parent may have held its lock
 
@@ -35,6 +36,11 @@ def check_fork() -> None:
             _pid = pid
 
 
+def identify_process() -> tuple[int, int]:
+    """Return a value that changes in a forked child, even if the child has its parent's pid."""
+    return getpid(), _generation
+
+
 def _record_owner() -> None:
     global _pid_at_fork
     _pid_at_fork = _pid
@@ -42,9 +48,10 @@ def _record_owner() -> None:
 
 def _reset_in_child() -> None:
     """Run the resets even if the child has its parent's pid, as it can in a new PID namespace."""
-    global _pid
+    global _pid, _generation
     if _pid == _pid_at_fork:  # otherwise, an application's earlier hook has used a storage, which ran the resets
         _pid = 0
+        _generation += 1
         _locks.clear()
     check_fork()
 

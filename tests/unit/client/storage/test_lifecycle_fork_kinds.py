@@ -93,6 +93,27 @@ def test_a_storage_that_an_earlier_fork_hook_opens_belongs_to_the_child():
     assert subprocess.check_output([sys.executable, "-c", EARLIER_HOOK], text=True) == "0\n"
 
 
+EXITS_WITH_EQUAL_PID = """
+import os, sys
+os.getpid = lambda pid=os.getpid(): pid  # a mock of a new PID namespace, which needs privileges
+from raftstorage import client
+
+storage = client.open(sys.argv[1], cache_path="cache").storage
+paths = [storage.temporaryDirectory(), "cache.lock"]
+if os.fork() == 0:
+    sys.exit()
+print(os.wait()[1], *map(os.path.exists, paths))
+storage.close()
+print(*map(os.path.exists, paths))
+"""
+
+
+def test_a_child_with_the_pid_of_its_parent_cleans_up_nothing_at_exit(shared_cluster, tmp_path):
+    command = [sys.executable, "-c", EXITS_WITH_EQUAL_PID, shared_cluster.addresses]
+    output = subprocess.check_output(command, cwd=tmp_path, text=True, timeout=120)
+    assert output.splitlines() == ["0 True True", "False False"]
+
+
 KEEPS_BLOBS = """
 import os, sys
 from raftstorage import client
