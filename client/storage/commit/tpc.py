@@ -8,6 +8,7 @@ from __future__ import annotations
 import logging
 import os
 import sys
+import time
 from collections.abc import Callable, Iterable, MutableMapping, Sequence
 from contextlib import suppress
 from functools import cache
@@ -245,17 +246,20 @@ class ActiveTransaction:
                 del objects[oid]
         return objects
 
-    def can_merge(self, oid: bytes) -> bool:
+    def can_merge(self, oid: bytes, deadline: float) -> bool:
         """Return whether a conflict on `oid` might be merged, as far as this attempt shows.
 
         A vote stops at the first conflict that it cannot merge, so this tries the merge of any later conflict.
-        Call it after the transaction has released its locks.
+        A merge may wait for a load, so none starts after `deadline`, in monotonic seconds. Call this after the
+        transaction has released its locks.
         """
         if oid == self.conflict_oid or oid in self._checks or not self.has_resolver(oid):
             return False
         if (failure := self._open_conflicts.get(oid)) is None:
             return True
         if not failure.data:  # the object was deleted, or is too large for the leader's response
+            return False
+        if time.monotonic() >= deadline:
             return False
         try:
             self._merge(self._unmerged.get(oid) or self.records[oid], failure.serial, failure.data)
