@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 import os
 import subprocess
 import sys
@@ -20,8 +21,12 @@ from raftstorage.proto.addresses import UNIX_PREFIX
 from raftstorage.proto.databases import is_default_name
 from raftstorage.proto.transport.channels import SOCKET_NAME
 
+log = logging.getLogger(__name__)
+
 #: How many lines from the end of a failed node's log an error quotes.
 MAX_LOG_LINES = 12
+#: The start of the node's warnings about disk space. The restore waits for space, so the operator must see them.
+DISK_WARNING_PREFIX = "disk: "
 
 
 class PrivateNode:
@@ -100,7 +105,10 @@ class PrivateNode:
 
     def _watch(self) -> None:
         """Read the node's log until it exits. Then fail the calls that would wait for it to come back."""
-        self._log.extend(line.decode(errors="replace") for line in cast(IO[bytes], self._process.stderr))
+        for line in cast(IO[bytes], self._process.stderr):
+            self._log.append(text := line.decode(errors="replace"))
+            if text.startswith(DISK_WARNING_PREFIX):
+                log.warning("%s", text.rstrip())
         self._has_exited = True
         with self._lock:
             for cluster in self._clusters:

@@ -127,6 +127,22 @@ def test_node_that_cannot_start_gives_its_reason(tmp_path):
         pass
 
 
+NEARLY_FULL_DISK = """
+import os, sys
+
+os.statvfs = lambda _: os.statvfs_result((4096, 4096, 1 << 20, 1 << 15, 1 << 15, 0, 0, 0, 0, 255))
+print("more than a pipe holds\\n" * 5000, file=sys.stderr)
+"""
+
+
+def test_only_the_warning_of_a_nearly_full_disk_is_shown_while_the_node_runs(tmp_path, monkeypatch, caplog):
+    (tmp_path / "sitecustomize.py").write_text(NEARLY_FULL_DISK)
+    monkeypatch.syspath_prepend(tmp_path)
+    with PrivateNode(tmp_path / "node", SECONDS):
+        wait_for(lambda: caplog.messages, "the warning")
+    assert caplog.messages == ["disk: free space is below the reserve; new transactions are rejected"]
+
+
 @pytest.mark.parametrize("fault", ["the node is killed", "Ctrl-C"])
 def test_fault_leaves_nothing(backup, tmp_path, temporary, monkeypatch, fault):
     def fail():
