@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import shlex
+
 from raftstorage.proto.storage_pb2 import Delay
 from raftstorage.proto.tids import tid_to_seconds
 
@@ -68,8 +70,8 @@ _CAUSES = {
     ),
     Delay.LOCATION_REFUSED: (
         "the job cannot use that location, and saves nothing",
-        "read the job's log, and correct its location, key or permissions. If the job is obsolete, run "
-        "raftstorage unsubscribe {subscriber}",
+        "read the job's log, and correct its location, key or permissions. If the job now has another location, "
+        "or is obsolete, run raftstorage unsubscribe {subscriber}",
     ),
 }
 
@@ -81,6 +83,13 @@ def find_period_delay(requested: bytes, cutoff: bytes, last: bytes, now: float) 
     is_ahead = tid_to_seconds(last) > now + MAX_DELAY_SECONDS
     seconds = tid_to_seconds(requested) - tid_to_seconds(cutoff) if any(cutoff) else 0.0
     return Delay(cause=Delay.FUTURE_TIDS if is_ahead else Delay.WRONG_PERIOD, seconds=seconds)
+
+
+def quote_subscriber(name: str, option: str = "") -> str:
+    """Return the arguments of `unsubscribe` for a shell. `option` is empty, or begins with a space."""
+    if name.startswith("-"):  # a long location is cut off at any character
+        return f"{option} -- {shlex.quote(name)}".lstrip()
+    return shlex.quote(name) + option
 
 
 def explain_delay(delay: Delay, subscriber: str = "SUBSCRIBER", location: str = "LOCATION") -> tuple[str, str]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
@@ -10,6 +9,7 @@ from raftstorage.proto import MAX_BACKUP_SITE_LAG_SECONDS, MAX_SITE_LAG_SECONDS
 from raftstorage.proto import admin_pb2 as pb
 from raftstorage.proto.addresses import join_database
 from raftstorage.proto.databases import is_default_name
+from raftstorage.proto.delays import quote_subscriber
 from raftstorage.proto.settings.upkeep import FOLLOW
 from raftstorage.proto.site_role import get_readable_from, get_replication_error, has_unfenced_source
 from raftstorage.proto.sites import SITE_SUBSCRIBER_PREFIX, is_backup
@@ -140,7 +140,7 @@ def check_subscribers(database: pb.DatabaseStatus, now: float, option: str) -> I
     for each in database.copies:
         is_named = bool(each.name.removeprefix(SITE_SUBSCRIBER_PREFIX))
         name = f"the subscriber {each.name!r}" if is_named else "a subscriber"
-        word = (shlex.quote(each.name) if is_named else "SUBSCRIBER") + option
+        word = quote_subscriber(each.name if is_named else "SUBSCRIBER", option)
         age = now - each.complete
         if each.missing:
             yield Finding(

@@ -7,8 +7,8 @@ import shlex
 from collections.abc import Iterator, Sequence
 from typing import cast
 
-from raftstorage.proto.addresses import join_database
-from raftstorage.proto.delays import ALL_JOBS, describe_delay, explain_delay
+from raftstorage.proto.addresses import UNIX_PREFIX, join_database
+from raftstorage.proto.delays import ALL_JOBS, describe_delay, explain_delay, quote_subscriber
 from raftstorage.proto.settings.upkeep import PACK
 from raftstorage.proto.storage_pb2 import Delay
 
@@ -25,8 +25,9 @@ def check_delays(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
     leader = leader_of(statuses)
     for database in list_databases(find_current_reply(statuses)):
         # Without the name, `unsubscribe` would act on the default database.
-        address = join_database((leader and leader.address) or "HOST:PORT", database.name)
-        option = f" --cluster {address}" if database.number else ""
+        address = join_database(
+            (leader and leader.address) or "HOST:PORT", database.name if database.number else ""
+        )
         for held in database.held_jobs:
             delay = Delay(cause=cast(Delay.Cause, held.cause), seconds=held.seconds)
             if held.job == ALL_JOBS:
@@ -40,5 +41,10 @@ def check_delays(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
             is_advisory = held.is_advisory or delay.cause == Delay.DELETION_REFUSED
             backup = _BACKUP_NAME.fullmatch(held.subscriber)
             location = shlex.quote(backup[1]) if backup else "LOCATION"
-            _, advice = explain_delay(delay, shlex.quote(held.subscriber) + option, location)
+            # Only this command ends the report of a job that has moved, so it must run as printed.
+            # The socket of an embedded database is no address for --cluster.
+            is_marker = delay.cause == Delay.LOCATION_REFUSED
+            needs_address = database.number or (is_marker and not address.startswith(UNIX_PREFIX))
+            option = f" --cluster {shlex.quote(address)}" if needs_address else ""
+            _, advice = explain_delay(delay, quote_subscriber(held.subscriber, option), location)
             yield Finding(describe_delay(subject, delay), advice, advisory=is_advisory)

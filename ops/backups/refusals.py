@@ -3,14 +3,13 @@
 The cluster records a refusal in a subscription, but has none for a location that holds something else. The job
 therefore registers a *marker*: a subscription that has no transaction, and exists only to carry the refusal.
 
-A job has no id, and the usual remedy changes its location. So a job removes the markers of its location, and the
-markers that have its interval, unless their location has another backup of this database.
+A success removes the marker of its own location, and the marker that has no location. A job has no id, so nothing
+shows that it has moved: after a change of location, the operator unsubscribes the old marker.
 """
 
 from __future__ import annotations
 
 import logging
-import math
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
@@ -31,7 +30,7 @@ from raftstorage.client.zodb import POSException
 from raftstorage.ops.backups.job import FilesLost
 from raftstorage.ops.backups.set_job import PassResult
 from raftstorage.ops.backups.source_site import Diverged, NeedsAdoption, SourceFenced
-from raftstorage.ops.backups.subscribers import subscriber_location
+from raftstorage.ops.backups.subscribers import MARKER_ID, subscriber_location
 from raftstorage.ops.connect.clusters import open_cluster
 from raftstorage.ops.supervision import is_supervised
 from raftstorage.proto import CONFIRMED_TIME_LEVEL
@@ -41,8 +40,8 @@ from transaction.interfaces import TransientError
 
 log = logging.getLogger(__name__)
 
-#: A marker's name has this word instead of a backup's id.
-MARKER_ID = "rejected"
+#: The location in a marker's name if the job cannot open a store. An invalid URL may contain a password.
+NO_LOCATION = "an invalid location or key"
 
 _CLUSTER_ERRORS = (ClusterError, POSException.POSError, TransientError, OSError)
 
@@ -67,7 +66,7 @@ class RefusalReporter:
         try:
             return subscriber_location(open_store(self._given_location).name)
         except BackupError:
-            return "an invalid location or key"  # an invalid URL may contain a password
+            return NO_LOCATION
 
     @contextmanager
     def watch(self) -> Iterator[None]:
@@ -101,7 +100,8 @@ class RefusalReporter:
                     return
                 known = list_subscriptions(cluster)
                 if not is_refused:
-                    for name in self._find_own_markers(known):
+                    markers = {f"{location} {MARKER_ID}" for location in (self._location, NO_LOCATION)}
+                    for name in markers.intersection(each.name for each in known):
                         unsubscribe(cluster, name)
                 elif not (cluster.limits.restore_refusal or self._is_already_reported(known)):
                     subscribe(cluster, marker := f"{self._location} {MARKER_ID}", Z64, self._interval)
@@ -113,16 +113,6 @@ class RefusalReporter:
 
     def _is_already_reported(self, known: Sequence[Subscription]) -> bool:
         return any(each.missing or each.refusal for each in known if _get_location(each) == self._location)
-
-    def _find_own_markers(self, known: Sequence[Subscription]) -> list[str]:
-        markers = [each for each in known if each.name.endswith(f" {MARKER_ID}")]
-        in_use = {_get_location(each) for each in known if each not in markers}
-        return [
-            each.name
-            for each in markers
-            if _get_location(each) == self._location
-            or (each.interval == math.ceil(self._interval) and _get_location(each) not in in_use)
-        ]
 
 
 def _has_terminal() -> bool:

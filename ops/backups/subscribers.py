@@ -14,11 +14,14 @@ from raftstorage.client.cluster.catalog import Catalog, CatalogRefused
 from raftstorage.ops.connect.clusters import open_cluster
 from raftstorage.ops.output.errors import CommandError
 from raftstorage.proto.addresses import is_embedded, join_database, split_database
+from raftstorage.proto.storage_pb2 import Delay
 
 #: Maximum length of a subscriber name.
 MAX_NAME_CHARACTERS = 100
 #: Number of characters at the end of a subscriber name that come from the backup's id.
 BACKUP_ID_CHARACTERS = 8
+#: The name of a marker, which only reports a refused location, has this word instead of a backup's id.
+MARKER_ID = "rejected"
 
 _DIRECTORY = re.compile(r"/databases/([0-9a-f]{32}) ")
 
@@ -56,9 +59,10 @@ def list_subscribers(addresses: str, timeout: float) -> list[Subscriber]:
     if not is_embedded(addresses) and not split_database(addresses)[1]:
         with suppress(CatalogRefused):  # older nodes have one database
             named = [each for each in Catalog(addresses, timeout=timeout).list().databases if each.number]
-            found += [
-                Subscriber(join_database(addresses, db.name), each.name) for db in named for each in db.copies
-            ]
+            for db in named:
+                markers = [each.subscriber for each in db.held_jobs if each.cause == Delay.LOCATION_REFUSED]
+                names = [*(each.name for each in db.copies), *markers]
+                found += [Subscriber(join_database(addresses, db.name), name) for name in names]
     return found
 
 
@@ -67,14 +71,16 @@ def select_subscribers(
 ) -> tuple[list[Subscriber], list[Subscriber]]:
     """Return the subscribers that a name or location means, and the other databases' subscribers of that copy.
 
-    A name means one subscriber of the database at `addresses`. Raises CommandError unless the choice is unique.
+    A name means one subscriber of the database at `addresses`. A location includes its markers. Raises
+    CommandError unless the choice of a backup is unique.
     """
     if (exact := Subscriber(addresses, wanted)) in subscribers:
         location = wanted.rpartition(" ")[0] or wanted
         others = (each for each in subscribers if each.database != addresses)
         return [exact], [each for each in others if each.name == wanted or _is_at_location(each.name, location)]
     selected = [each for each in subscribers if _is_at_location(each.name, wanted)]
-    if selected and max(Counter(each.database for each in selected).values()) == 1:
+    backups = Counter(each.database for each in selected if not each.name.endswith(f" {MARKER_ID}"))
+    if selected and max(backups.values(), default=0) <= 1:
         return selected, []
     problem = (
         f"several backups are at {wanted!r}: give a name" if selected else f"there is no subscriber {wanted!r}"

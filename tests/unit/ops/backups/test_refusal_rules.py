@@ -82,9 +82,9 @@ def test_a_report_is_repeated_only_after_an_outage(mocks, tmp_path, error, attem
     assert mocks.subscribe.call_count == attempts
 
 
-def test_a_success_removes_only_the_markers_that_may_be_its_own(mocks):
-    intervals = {"an invalid location or key": 5, "earlier": 60, "another job": 5, "in use": 60}
-    markers = [make_subscription(f"{location} rejected", interval=each) for location, each in intervals.items()]
-    mocks.list_subscriptions.return_value = [*markers, make_subscription("in use 12345678", interval=60)]
-    RefusalReporter("", "host", 1, 59.5).record_pass(PassResult({}, {}, mocks.cut, []))
-    assert [call.args[1] for call in mocks.unsubscribe.mock_calls] == [each.name for each in markers[:2]]
+def test_a_success_removes_only_its_own_marker_and_the_one_without_a_location(mocks):
+    removed = ["/own rejected", "an invalid location or key rejected"]
+    names = [*removed, "/own 12345678", "/other rejected", "/own/nested rejected", "/own rejected rejected"]
+    mocks.list_subscriptions.return_value = [make_subscription(name, interval=60) for name in names]
+    RefusalReporter("/own", "host", 1, 60).record_pass(PassResult({}, {}, mocks.cut, []))
+    assert sorted(call.args[1] for call in mocks.unsubscribe.mock_calls) == removed

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 import shutil
+import subprocess
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
@@ -12,10 +13,17 @@ from pathlib import Path
 import pytest
 from raftstorage.client import open as open_database
 from raftstorage.client.backup.stores import BackupError
-from raftstorage.client.cluster.calls.admin import list_subscriptions, move_subscriptions
+from raftstorage.client.cluster.calls.admin import (
+    list_subscriptions,
+    move_subscriptions,
+    report_refusal,
+    subscribe,
+)
 from raftstorage.ops.backups import refusals
 from raftstorage.ops.cli import app
+from raftstorage.proto.storage_pb2 import Delay
 from raftstorage.proto.stores.interface import BACKUP_KEY_VARIABLE
+from raftstorage.proto.tids import Z64
 from typer.testing import CliRunner
 
 from tests.support.in_process import SECONDS
@@ -60,8 +68,19 @@ def is_reported(hosting: Hosting, location: str) -> bool:
     return [f"{location} rejected" in each for each in read_findings(hosting)] == [True]
 
 
+def follow_advice(addresses: str) -> int:
+    """Run each `unsubscribe` that `status` prints, as a shell splits it. Returns the number of commands."""
+    output = CliRunner().invoke(app, ["status", "--cluster", addresses, "--timeout", str(SECONDS)]).stdout
+    commands = [line.partition(" run ")[2] for line in output.splitlines() if "raftstorage unsubscribe" in line]
+    for command in commands:
+        script = f"raftstorage() {{ printf '%s\\0' \"$@\"; }}; {command}"
+        words = subprocess.run(["sh", "-c", script], capture_output=True, text=True, check=True).stdout
+        assert invoke(*words.split("\0")[:-1]) == 0, command
+    return len(commands)
+
+
 @pytest.mark.parametrize("scope", [[], ["--all"]])
-def test_each_refusal_is_reported_until_the_job_succeeds(hosting: Hosting, scope: list[str]) -> None:
+def test_each_refusal_is_reported_until_the_job_succeeds_there(hosting: Hosting, scope: list[str]) -> None:
     with open_database("embedded:other") as other:
         write(other, answer=0)
     assert invoke("backup", "make", "foreign", "--cluster", "embedded:other") == 0
@@ -81,6 +100,7 @@ def test_each_refusal_is_reported_until_the_job_succeeds(hosting: Hosting, scope
             assert not back_up(hosting, *mistake, *recurring, *scope)
             assert is_reported(hosting, shown), mistake
         assert back_up(hosting, "good", HOURLY, *scope)
+        assert follow_advice(hosting.addresses) == (shown in ("foreign", "junk"))
         assert read_findings(hosting) == []
 
 
@@ -88,15 +108,63 @@ def test_other_backups_do_not_end_the_report(hosting: Hosting) -> None:
     assert not back_up(hosting, "junk", HOURLY)
     assert back_up(hosting, "manual")
     assert back_up(hosting, "daily", "--expect-every=1d")
+    assert back_up(hosting, "hourly", HOURLY)
     assert is_reported(hosting, "junk")
     Path("junk/file").unlink()
     assert back_up(hosting, "junk", HOURLY)
     assert read_findings(hosting) == []
 
-    assert invoke("backup", "keygen", "key") == 0
-    assert not back_up(hosting, "junk", HOURLY, "--key-file=key")
-    assert back_up(hosting, "hourly", HOURLY)
-    assert is_reported(hosting, "junk"), "this location has a backup, so another job has succeeded"
+
+@pytest.mark.parametrize("database", ["", "/shop"])
+def test_the_printed_command_ends_the_report_of_any_location(hosting: Hosting, database: str) -> None:
+    hosting.catalog.create(["shop"])
+    locations = ["two  words", 'it\'s "$HOME" `id`; [a]* {b} \\', "büro", "x rejected", "-" * 120]
+    for location in locations:
+        Path(location).mkdir()
+        Path(location, "file").touch()
+        assert invoke("backup", "make", f"./{location}", HOURLY, "--cluster", hosting.addresses + database) == 2
+    assert invoke("backup", "make", "new", HOURLY, "--cluster", hosting.addresses + database) == 0
+    assert follow_advice(hosting.addresses) == len(locations)
+    assert read_findings(hosting) == []
+    (kept,) = list_subscriptions(hosting.storage(database.lstrip("/")).cluster)
+    assert "/new " in kept.name
+
+
+def test_the_printed_command_ends_the_report_of_an_embedded_database(
+    hosting: Hosting, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv("RAFTSTORAGE_URI", "embedded:my data")
+    with open_database("embedded:my data") as db:
+        write(db, answer=0)
+        assert invoke("backup", "make", "junk", HOURLY, "--cluster", "embedded:my data") == 2
+        assert follow_advice("embedded:my data") == 1
+        assert not list_subscriptions(db.storage.cluster)
+
+
+def test_the_markers_of_release_0_7_0_can_be_removed(hosting: Hosting) -> None:
+    cluster = hosting.storage().cluster
+    for location in "s3://bucket/old site", Path("own").resolve(), "an invalid location or key":
+        subscribe(cluster, f"{location} rejected", Z64, 3600)
+        report_refusal(cluster, f"{location} rejected", Delay.LOCATION_REFUSED)
+    assert back_up(hosting, "own", "--expect-every=1d")
+    assert is_reported(hosting, "s3://bucket/old site")
+    assert follow_advice(hosting.addresses) == 1
+    assert read_findings(hosting) == []
+
+
+@pytest.mark.parametrize("database", ["", "/shop"])
+def test_after_a_key_change_the_old_location_selects_its_backup_and_marker(
+    hosting: Hosting, database: str
+) -> None:
+    hosting.catalog.create(["shop"])
+    job = ["backup", "make", HOURLY, "--cluster", hosting.addresses + database]
+    assert invoke("backup", "keygen", "key") == invoke(*job, "old") == 0
+    assert invoke(*job, "old", "--key-file=key") != 0
+    assert invoke(*job, "new", "--key-file=key") == 0
+    assert is_reported(hosting, "old")
+    assert invoke("unsubscribe", "old", "--cluster", hosting.addresses) == 0
+    (kept,) = list_subscriptions(hosting.storage(database.lstrip("/")).cluster)
+    assert "/new " in kept.name
 
 
 @pytest.mark.parametrize("stream", ["stdin", "stderr"])
