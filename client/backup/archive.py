@@ -99,6 +99,10 @@ class NotEmpty(BackupError, ValueError):
     """A new backup cannot be started in a location that contains other files."""
 
 
+class RolledBack(BackupError):
+    """The store has lost a manifest that this process has seen. A new job continues from what the store has."""
+
+
 class Archive:
     """A backup in a `Store`, with its current manifest and a cache of decompressed blocks for readers.
 
@@ -228,9 +232,26 @@ class Archive:
                 "put it back. To start a new backup, run the command again"
             )
         if latest.number < self.manifest.number:
-            raise BackupError(f"{self.store.name}: the backup has been replaced by an older copy of itself")
+            raise RolledBack(
+                f"{self.store.name}: the backup has been replaced by an older copy of itself, or the store has "
+                "lost its latest writes. Run the command again, to continue from what the store has"
+            )
         self._adopt(latest)
         self._listed_at = self._loaded_at = now
+
+    def confirm_manifest(self) -> bool:
+        """Return whether the store still has the remembered manifest. Otherwise load what has replaced it.
+
+        The contents are compared, because another run may have used the number of a lost manifest again. Raises
+        the same errors as `refresh`.
+        """
+        known = self.manifest
+        try:
+            if known.number:
+                self._adopt(read_manifest(known.file_name, self.store))
+        except (*DAMAGE_ERRORS, Refused):
+            self.reload()
+        return self.manifest == known
 
     def _adopt(self, latest: Manifest) -> None:
         if self.manifest.number and latest.backup != self.manifest.backup:
@@ -255,6 +276,8 @@ class Archive:
             new = change(self.manifest)
             if new is None:
                 return
+            if not self.confirm_manifest():  # its successor would hide that the store has lost files
+                continue
             new = replace(new, number=self.manifest.number + 1)
             for part in set(new.parts).difference(self.manifest.parts):
                 if self.store.stat(part.name) is None:

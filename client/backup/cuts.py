@@ -229,6 +229,13 @@ class CutFiles:
                 self._published, self._known_number = new, new.number
                 return new
 
+    def confirm(self, cut: Cut) -> bool:
+        """Return whether the store still has a published cut. If not, the next cut does not build on that cut."""
+        if self._store.stat(_cut_name(cut.number)):
+            return True
+        self._published = None
+        return False
+
     def find_obsolete(self, min_age: float) -> Iterator[File]:
         """Yield each cut whose successor has the same members, newest first.
 

@@ -24,6 +24,7 @@ from raftstorage.client.backup.manifest import DATABASES, NoSuchMoment
 from raftstorage.client.backup.set_index import DATABASE_ID, SetIndex
 from raftstorage.client.backup.stores import BackupError, Store
 from raftstorage.client.cluster import Cluster
+from raftstorage.ops.backups.cleanup import Verifier
 from raftstorage.ops.backups.prune import Preview, Retention, preview, prune
 from raftstorage.ops.connect.ancestry import is_backup_of
 from raftstorage.proto.databases import DEFAULT_DATABASE
@@ -260,6 +261,7 @@ class BackupSet(SetIndex):
         *,
         after_run: bool = False,
         keep_from: bytes = MAX_TID,
+        verifier: Verifier | None = None,
     ) -> None:
         """Prune one database of the latest cut. See `prune.prune` for the arguments.
 
@@ -268,7 +270,7 @@ class BackupSet(SetIndex):
         """
         now = min(time.time() if now is None else now, cut.time)
         archive, keep_from = self.archive(entry.id), min(entry.last, cut.split_after, keep_from)
-        prune(archive, keep, now, after_run=after_run, keep_from=keep_from)
+        prune(archive, keep, now, after_run=after_run, keep_from=keep_from, verifier=verifier)
 
     def preview(
         self, cut: Cut, entry: CutEntry, keep: Retention, keep_from: bytes = MAX_TID, *, is_confirmed: bool = False

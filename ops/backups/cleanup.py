@@ -87,13 +87,24 @@ class ObsoleteFiles(NamedTuple):
 
 
 class Verifier:
-    """Verifies the segments that replace obsolete files.
+    """Verifies segments, and remembers that, so that a file check, a cleanup and a prune share their reads.
 
     A verification counts for VERIFICATION_LIFETIME_SECONDS, unless the file's size or time changes.
     """
 
     def __init__(self) -> None:
         self._verified_at: dict[tuple[SegmentInfo, File | None], float] = {}
+
+    def forget_before(self, start: float) -> None:
+        """Forget the verifications before the time `start`. A prune relies only on those of its own run."""
+        self._verified_at = {key: at for key, at in self._verified_at.items() if at >= start}
+
+    def verify_afresh(self, archive: Archive, part: SegmentInfo) -> None:
+        """Like `verify`, but read the segment even if it was verified before."""
+        key, now = (part, archive.store.stat(part.name)), time.time()
+        self._verified_at.pop(key, None)
+        archive.segment(part).check()
+        self._verified_at[key] = now
 
     def verify(self, archive: Archive, parts: Sequence[SegmentInfo]) -> None:
         """Raise BackupError if one of these segments is missing, corrupt or unreadable."""
@@ -190,9 +201,11 @@ def _may_be_in_use(archive: Archive, file: File, published_at: float) -> bool:
         return False
     if file.time > published_at:
         return True
-    # A blob is named by its content, so a run may have uploaded it again since the listing.
-    current = archive.store.stat(file.name) if file.name.startswith(BLOBS) else None
-    return current is not None and current.time > file.time + 1  # stores round to seconds
+    if file.name.startswith(SEGMENTS):
+        return False
+    # A blob is named by its content, so a run may have uploaded it again since the listing. A 404 may be wrong.
+    current = archive.store.stat(file.name)
+    return current is None or current.time > file.time + 1  # stores round to seconds
 
 
 def is_deletion_refused(archive: Archive) -> bool:

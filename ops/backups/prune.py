@@ -18,7 +18,7 @@ from typing import NamedTuple
 from raftstorage.client.backup.archive import Archive
 from raftstorage.client.backup.manifest import BLOBS, Manifest, SegmentInfo, blob_name
 from raftstorage.client.backup.stores import DAMAGE_ERRORS, BackupError, Corrupt, File, Missing
-from raftstorage.ops.backups.cleanup import ObsoleteFiles, delete_files, find_obsolete_files
+from raftstorage.ops.backups.cleanup import ObsoleteFiles, Verifier, delete_files, find_obsolete_files
 from raftstorage.ops.backups.compaction import estimate_thinned_bytes, read_items, thin_items, write_segment
 from raftstorage.ops.backups.prune_plan import Plan, Step, plan_prune
 from raftstorage.ops.backups.reads import track_reads
@@ -133,6 +133,7 @@ def prune(
     *,
     after_run: bool = False,
     keep_from: bytes = MAX_TID,
+    verifier: Verifier | None = None,
 ) -> None:
     """Drop the points in time that `keep` does not cover. The latest one always stays.
 
@@ -146,12 +147,14 @@ def prune(
         after_run: A backup run has just recorded the database's time. That time then also limits the age of
             files, and a large backup that was pruned recently is left alone.
         keep_from: Every point in time from this tid on stays, whatever the rule.
+        verifier: Has the segments that the same command or run has verified, which are not verified again.
 
     Raises:
         BackupError: A file is missing or corrupt, or the new segments cannot be written. No point in time was
             dropped.
     """
     archive.refresh()
+    verifier = verifier or Verifier()
     manifest, clock = archive.manifest, time.time()
     now = clock if now is None else now
     if after_run:
@@ -161,7 +164,7 @@ def prune(
             return
     try:
         with track_reads(archive, "finding obsolete files"):
-            delete_files(archive, find_obsolete_files(archive, limit_time(clock), with_blobs=True))
+            delete_files(archive, find_obsolete_files(archive, limit_time(clock), with_blobs=True), verifier)
         archive.store.remove_partial_files()
     except DAMAGE_ERRORS as error:
         raise _prune_failed(archive, error) from error
@@ -179,7 +182,7 @@ def prune(
         with track_reads(archive, "pruning"):
             new += _write(archive, plan)  # after an error, this has the segments that were written
         with track_reads(archive, "verifying the result"):
-            _check_restorable(archive, replace(manifest, parts=[*plan.kept, *new]), plan)
+            _check_restorable(archive, replace(manifest, parts=[*plan.kept, *new]), plan, verifier)
     except BackupError as error:
         with suppress(BackupError):  # if this fails, a later cleanup deletes the new segments
             own = ObsoleteFiles(segments=[File(part.name, part.size, clock) for part in new])
@@ -312,7 +315,7 @@ def _write(archive: Archive, plan: Plan) -> Iterator[SegmentInfo]:
         yield write_segment(archive, [tail], read_items(archive, [tail]), Z64)
 
 
-def _check_restorable(archive: Archive, pruned: Manifest, plan: Plan) -> None:
+def _check_restorable(archive: Archive, pruned: Manifest, plan: Plan, verifier: Verifier) -> None:
     """Raise BackupError unless every retained point in time can be restored from the segments of `pruned`.
 
     Segments are compared with their checksums, and so are the blobs that the dropped points in time could do
@@ -320,7 +323,7 @@ def _check_restorable(archive: Archive, pruned: Manifest, plan: Plan) -> None:
     """
     if not pruned.can_restore(plan.required):
         raise BackupError("the result would lack a point in time that must be kept. Please report this bug")
-    archive.check_segments(pruned.parts)
+    verifier.verify(archive, pruned.parts)
     files = archive.store.files(BLOBS)
     file = File("", 0, 0.0)
     for digest, size in heapq.merge(*(archive.segment(part).blobs() for part in pruned.parts if part.blobs)):

@@ -20,7 +20,7 @@ from raftstorage.client.backup.manifest import BLOBS, Manifest, SegmentInfo, blo
 from raftstorage.client.backup.segment import Revision, TransactionHeader
 from raftstorage.client.backup.stores import DAMAGE_ERRORS, BackupError, File, Store, Unavailable
 from raftstorage.client.cluster import Cluster
-from raftstorage.ops.backups.cleanup import MAX_SEARCHED_MANIFESTS, read_old_parts
+from raftstorage.ops.backups.cleanup import MAX_SEARCHED_MANIFESTS, Verifier, read_old_parts
 from raftstorage.ops.backups.compaction import Slice, write_segment
 from raftstorage.ops.backups.reads import BLOB_ENTRY, sort_blobs, track_reads
 from raftstorage.ops.backups.source_site import check_history
@@ -42,11 +42,18 @@ class FileCheck:
 
     Without a `cluster`, nothing is repaired, and every damaged file counts as lost. The methods raise Unavailable
     if the store is unreachable, and BackupError if a replacement cannot be written. `suspects` are the names of
-    files that were found damaged before.
+    files that were found damaged before. `verifier` remembers the intact segments for a prune or a cleanup.
     """
 
-    def __init__(self, archive: Archive, cluster: Cluster | None = None, suspects: Collection[str] = ()) -> None:
+    def __init__(
+        self,
+        archive: Archive,
+        cluster: Cluster | None = None,
+        suspects: Collection[str] = (),
+        verifier: Verifier | None = None,
+    ) -> None:
         self._archive = archive
+        self.verifier = verifier or Verifier()
         self._suspect_blobs = {name for name in suspects if name.startswith(BLOBS)}
         self._cluster = cluster
         #: Names of the files that are missing or corrupt, and that cannot be replaced.
@@ -87,7 +94,7 @@ class FileCheck:
 
     def _is_damaged(self, part: SegmentInfo) -> bool:
         try:
-            self._archive.segment(part).check()
+            self.verifier.verify_afresh(self._archive, part)
         except Unavailable:
             raise
         except DAMAGE_ERRORS:
@@ -115,7 +122,8 @@ class FileCheck:
         archive = self._archive
         self.pending[part.name] = max(part.after, part.restorable_from)
         archive.reload()
-        if part in archive.manifest.parts:  # otherwise another run has replaced the segment
+        # Another run may have replaced the segment, or a proxy may have answered 404 while the store was down.
+        if part in archive.manifest.parts and self._is_damaged(part):
             if self._cluster is not None and _drop_if_redundant(archive.manifest, part):
                 archive.publish(lambda old: _drop_if_redundant(old, part))
                 log.warning("%s/%s was missing or corrupt, and is not needed", archive.store.name, part.name)

@@ -10,7 +10,7 @@ from dataclasses import dataclass, field, replace
 from functools import cached_property
 from typing import NamedTuple, TypeVar
 
-from raftstorage.client.backup.archive import IDLE_PUBLISH_INTERVAL_SECONDS
+from raftstorage.client.backup.archive import IDLE_PUBLISH_INTERVAL_SECONDS, RolledBack
 from raftstorage.client.backup.cuts import Cut, CutEntry
 from raftstorage.client.backup.name_record import NameRecord
 from raftstorage.client.backup.stores import DAMAGE_ERRORS, BackupError, Unavailable
@@ -161,9 +161,16 @@ class BackupSetJob(ExitStack):
         role is the cause (see `_may_be_partial`). `on_bytes` receives the bytes read, from several threads.
 
         Raises:
-            BackupError: The location cannot be used for this cluster, or the whole site is fenced.
+            BackupError: The location cannot be used for this cluster or has lost a manifest, or the whole site is
+                fenced.
             ClusterError: The cluster is unreachable.
         """
+        begun = time.time()
+        # A cut is written after its manifests, so one request shows whether the store has lost its latest writes.
+        if self._cut and not self._backups.cuts.confirm(self._cut):
+            self._cut = None
+            for database in self._databases.values():
+                database.next_idle_run = 0.0
         for database in self._databases.values():
             database.progress = None
         # A pass must be repeated if a database was renamed or dropped during it, if a pack overtook the cut
@@ -177,6 +184,9 @@ class BackupSetJob(ExitStack):
                 break
         warnings += filter(None, _map_databases(lambda status: self._clean_up(status, on_bytes), statuses))
         databases = [self._databases[status.id] for status in statuses]
+        for database in databases:
+            if isinstance(database.error, RolledBack):  # every later pass of this job would fail too
+                raise database.error
         fenced = [each for each in databases if isinstance(each.error, SourceFenced)]
         if len(fenced) == len(databases):
             raise SourceFenced(str(fenced[0].error))
@@ -185,7 +195,7 @@ class BackupSetJob(ExitStack):
         complete = {each.id for each in cut.databases if not each.is_partial} if cut else set()
         moved = [each for each in fenced if each.directory in complete]
         if cut is not None:
-            warnings += self._maintain(cut, databases)
+            warnings += self._maintain(cut, databases, begun)
         for status in statuses:
             if self._databases[status.id].damage is not None:
                 self._back_up(status, on_bytes)
@@ -288,7 +298,11 @@ class BackupSetJob(ExitStack):
                 cluster = database.connection.enter_context(opening)
                 _require_id(cluster, status)
                 database.job = start_backup_job(
-                    archive, cluster, require_existing=self._require_existing, expected_every=self._expected_every
+                    archive,
+                    cluster,
+                    require_existing=self._require_existing,
+                    expected_every=self._expected_every,
+                    verifier=database.verifier,
                 )
             name, record = "" if is_default_name(status.name) else status.name, _read_name_record(status)
             archive.publish(
@@ -390,8 +404,8 @@ class BackupSetJob(ExitStack):
             name_record=_read_name_record(status),
         )
 
-    def _maintain(self, cut: Cut, databases: Sequence[_Database]) -> list[str]:
-        """Delete obsolete cuts and prune the databases, as far as that is due. Returns warnings."""
+    def _maintain(self, cut: Cut, databases: Sequence[_Database], begun: float) -> list[str]:
+        """Delete obsolete cuts and prune, as far as that is due in the pass since `begun`. Returns warnings."""
         root, warnings = self._backups.archive(""), []
         if is_cleanup_due(root, self._next_cleanup):
             self._next_cleanup = time.time() + CLEANUP_INTERVAL_SECONDS
@@ -417,8 +431,11 @@ class BackupSetJob(ExitStack):
             entry = entries.get(database.directory or "")
             if entry and not database.error and is_due(database.next_prune, PRUNE_INTERVAL_SECONDS):
                 database.next_prune = time.time() + RETRY_SECONDS
+                database.verifier.forget_before(begun)
                 try:
-                    self._backups.prune(cut, entry, self._keep, after_run=True, keep_from=keep_from)
+                    self._backups.prune(
+                        cut, entry, self._keep, after_run=True, keep_from=keep_from, verifier=database.verifier
+                    )
                     database.next_prune = time.time() + PRUNE_INTERVAL_SECONDS
                 except _EXPECTED_ERRORS as error:
                     warnings.append(f"new transactions are saved, but {entry.name} was not pruned: {error}")

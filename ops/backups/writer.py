@@ -114,6 +114,7 @@ def back_up(
             on_segment(done)
     if not run.segments:
         archive.store.flush()  # a killed run may have published the latest manifest
+        archive.confirm_manifest()  # the run succeeds even if it publishes nothing
         archive.publish(lambda old: _refresh_idle(old, cluster, source, run))
     source.require_unfenced()
     return done._replace(stale=source.describe_lag())

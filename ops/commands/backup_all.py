@@ -282,7 +282,7 @@ def prune(
         if dry_run:
             preview = backups.preview(cut, entries[member.id], keep, keep_from, is_confirmed=is_confirmed)
             return single.describe_preview(preview)
-        backups.prune(cut, entries[member.id], keep, keep_from=keep_from)
+        backups.prune(cut, entries[member.id], keep, keep_from=keep_from, verifier=checks[member.id].verifier)
         return single.list_points(archive, as_json=as_json)
 
     return _run_on_members(backups, members, prune_member, lambda: _check_latest_cut(BackupSet(backups.store)))

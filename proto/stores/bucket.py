@@ -338,6 +338,11 @@ class BucketStore:
     def read(self, name: str, start: int, size: int) -> bytes:
         if not size:
             return b""
+        with suppress(Missing):  # one 404 is no proof of loss, because a proxy may have sent it
+            return self._read_range(name, start, size)
+        return self._read_range(name, start, size)
+
+    def _read_range(self, name: str, start: int, size: int) -> bytes:
         with self._errors(name):
             try:
                 return bytes(

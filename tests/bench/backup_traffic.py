@@ -1,24 +1,36 @@
 """Requests and bytes a day of an encrypted `backup --all --follow`: `python -m tests.bench.backup_traffic`.
 
 The job runs against a mock S3 bucket under a mock clock. Each row is scaled from a sample of passes, five seconds
-apart, on a backup that is a month old. The daily check, prune and test restore are not included.
+apart, on a backup that is a month old. The weekly test restore is not included.
 
-A sample misses the merges of large segments, and their verification. The last lines count those over several days,
+A sample misses the merges of large segments, and their verification. The next lines count those over several days,
 with one pass per ten minutes, and with all sizes divided by 100. Add them to a row in proportion to its commits.
+
+The second table counts the daily check, the daily `backup prune`, and the job's merges and cleanups between two
+prunes. A backup of 2 MB with scaled-down limits stands for one of 2 GB. It gains 1% a day, and is never packed.
+Downloads and uploads are percentages of the size of all segments.
 """
 
 from __future__ import annotations
 
 import tempfile
+from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+from raftstorage.client.backup import segment
+from raftstorage.client.backup.archive import Archive
 from raftstorage.client.backup.keys import create_key_file
+from raftstorage.client.backup.locations import open_store
+from raftstorage.ops.backups.backup_set import BackupSet
+from raftstorage.ops.backups.prune import parse_retention
+from raftstorage.ops.backups.repair import FileCheck
+from raftstorage.ops.commands import backup_all
 
 from tests.bench.harness import heading, row, run
 from tests.unit.ops.backups.simulated_time import DAY
-from tests.unit.ops.backups.traffic import PASS_SECONDS, Site
+from tests.unit.ops.backups.traffic import LOCATION, PASS_SECONDS, Site
 
 LARGE_SITE_BYTES, SCALE = 100_000_000, 100
 #: The bytes that each site commits before each pass.
@@ -31,6 +43,46 @@ def open_site() -> Iterator[Site]:
         create_key_file(key_file := Path(directory, "key"))
         with Site(Path(directory), key_file=key_file) as site:
             yield site
+
+
+def count_daily_tasks(keep: str, size: int = 2 << 20, scale: int = 1024) -> None:
+    """Print the traffic of each daily task, as the mean of a week in which the backup is pruned daily."""
+
+    def run_job() -> None:
+        for _ in range(2):
+            site.clock.advance(DAY / 2)
+            site.grow(size // 200)
+            site.run_pass(size=0)
+
+    def check() -> None:
+        FileCheck(Archive(open_store(LOCATION))).repair_all()
+
+    def prune() -> None:
+        outcome = backup_all.prune(
+            BackupSet(open_store(LOCATION)), parse_retention(keep), dry_run=False, as_json=True
+        )
+        assert not outcome.exit_code, outcome.text
+
+    tasks = {"job": run_job, "check": check, "prune": prune}
+    totals = {name: Counter[str]() for name in tasks}
+    with tempfile.TemporaryDirectory() as directory, Site(Path(directory)) as site, site.scale_down(scale):
+        site.patch.setattr(segment, "FRAME_BYTES", segment.FRAME_BYTES // scale * 16)
+        site.grow(size)
+        site.run_pass(size=0)
+        site.clock.advance(7 * DAY)
+        for day in range(-9, 7):
+            for name, task in tasks.items() if day >= -2 else [("job", run_job)]:
+                site.bucket.counts.clear()
+                downloaded = site.count_reads(task).total()
+                stored = sum(part.size for part in site.backups.archive("").manifest.parts)
+                if day >= 0:
+                    totals[name].update(site.bucket.counts)
+                    totals[name].update(
+                        read=100 * downloaded // stored, written=100 * site.bucket.counts["up"] // stored
+                    )
+    for name, total in totals.items():
+        counts = total["LIST"], total["PUT"], total["GET"] + total["HEAD"]
+        row(f"{name}, {keep}", *(each / 7 for each in counts), total["read"] / 7, total["written"] / 7)
 
 
 def main(passes: int = 360, warm_up: int = 120, days: int = 5) -> None:
@@ -46,6 +98,9 @@ def main(passes: int = 360, warm_up: int = 120, days: int = 5) -> None:
         for number in range(1, days + 1):
             day = site.measure_day(144, 600, LARGE_SITE_BYTES // SCALE // 144)
             print(f"day {number}: {day['segments'] * SCALE / LARGE_SITE_BYTES:.1f} times the commits", flush=True)
+    heading("Daily task", "LIST", "PUT", "GET and HEAD", "% down", "% up")
+    for keep in "7d,4w,12m", "7d":
+        count_daily_tasks(keep)
 
 
 if __name__ == "__main__":

@@ -1,4 +1,4 @@
-"""Model tests of backup sets: transfers between databases, packs, prunes, and changes of the catalog.
+"""Model tests of backup sets: transfers between databases, packs, prunes, changes of the catalog, lost writes.
 
 The oracle is the list of acknowledged transfers and the catalog at each backup run. It shares no code with the
 backup. `--thorough` runs longer histories, and `--seed` repeats one.
@@ -13,21 +13,25 @@ from contextlib import ExitStack, closing, nullcontext
 
 import pytest
 import ZODB
-from raftstorage.client import BackupStorage, ClientStorage
+from raftstorage.client import BackupStorage, Blob, ClientStorage
 from raftstorage.client.backup import cuts
+from raftstorage.client.backup.archive import RolledBack
 from raftstorage.client.backup.locations import open_store
 from raftstorage.client.backup.manifest import NoSuchMoment
 from raftstorage.client.cluster.calls import admin
 from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.ops.backups.backup_set import BackupSet
 from raftstorage.ops.backups.cleanup import clean_up_cuts
+from raftstorage.ops.backups.job import open_backup_job
 from raftstorage.ops.backups.prune import Retention
 from raftstorage.ops.backups.set_job import BackupSetJob
+from raftstorage.ops.backups.verify import verify
 from raftstorage.ops.connect.clusters import open_cluster
 from raftstorage.proto.tids import Z64, tid_to_seconds, timestamp_tid
 
 from tests.support.in_process import Nodes
 from tests.support.ledger import Ledgers, read_entries, run, run_json
+from tests.support.mock_bucket import Bucket, serve_bucket
 from tests.unit.ops.backups.simulated_time import DAY, SimulatedTime
 
 pytestmark = pytest.mark.integration
@@ -74,9 +78,18 @@ class Model(ExitStack):
     def transfer(self, rng):
         labels = rng.sample(sorted(self.names), rng.randint(1, min(3, len(self.names))))
         for label in set(labels) - self._ledgers.databases.keys():
-            self._ledgers.databases[label] = ZODB.DB(ClientStorage(f"{self.nodes}/{self.names[label]}"))
+            storage = ClientStorage(
+                f"{self.nodes}/{self.names[label]}", blob_dir=self.directory / f"blobs-{label}"
+            )
+            self._ledgers.databases[label] = ZODB.DB(storage)
         entry = next(self._numbers)
         self.transfers.append((self._ledgers.transfer(entry, *labels), entry, labels))
+
+    def upload(self, rng):
+        """Commit a blob to the databases of the latest transfer."""
+        for label in self.transfers[-1][2]:
+            with self._ledgers.databases[label].transaction() as connection:
+                connection.root()["document"] = Blob(rng.randbytes(100))
 
     def pack(self, label):
         with open_cluster(f"{self.nodes}/{self.names[label]}", "pack", 60.0, read_only=False) as cluster:
@@ -132,6 +145,11 @@ class Model(ExitStack):
                 with closing(ZODB.DB(BackupStorage(archive.store.name, at=point))) as db, db.transaction() as view:
                     found[name] = view.root().get("entries", ())
         return found
+
+    def read_default(self):
+        """Like `read`, for the latest state in a backup of only the default database."""
+        with closing(ZODB.DB(BackupStorage(self.location))) as db, db.transaction() as view:
+            return {self.names[0]: view.root()["entries"]}
 
     def restore(self, at):
         with closing(Nodes(self.directory / f"restored-{next(self._numbers)}", count=1)) as target:
@@ -197,6 +215,83 @@ def test_every_accepted_time_matches_the_oracle_and_retained_times_are_accepted(
             assert found == model.expect(at)
         assert model.restore(at) == model.expect(at)
         run("backup", "verify", model.location)
+
+
+class ForgetfulBucket(Bucket):
+    """A bucket that can lose its latest writes. `journal` has the name and the earlier state of each file."""
+
+    def __init__(self):
+        super().__init__()
+        self.journal = []
+
+    def put(self, name, data, modified=None):
+        self.journal.append((name, self.files.get(name)))
+        super().put(name, data, modified)
+
+    def lose(self, count):
+        for _ in range(count):
+            name, earlier = self.journal.pop()
+            if earlier:
+                super().put(name, *earlier)
+            else:
+                self.remove(name)
+
+
+@pytest.mark.parametrize("scope", ["all databases", "one database"])
+@pytest.mark.parametrize("rounds", [1, pytest.param(8, marks=pytest.mark.thorough)])
+def test_a_pass_that_succeeds_after_lost_writes_restores_exactly(scope, rounds, rng, tmp_path, monkeypatch):
+    clock, bucket = SimulatedTime(monkeypatch, "2100-01-01T05:00"), ForgetfulBucket()
+    running, restarts = ExitStack(), 0
+
+    def start_job(stack):
+        backups = model.open_set()
+        if scope == "one database":
+            return stack.enter_context(open_backup_job(backups.archive(""), model.nodes, 60.0))
+        return stack.enter_context(BackupSetJob(backups, model.nodes, 60.0, stays_connected=True))
+
+    def run_pass(job):
+        assert not getattr(job.run(), "errors", None)
+
+    def run_supervised():
+        nonlocal job, restarts
+        try:
+            run_pass(job)
+        except RolledBack:  # the job ends, and its supervisor starts it again
+            running.close()
+            run_pass(job := start_job(running))
+            restarts += 1
+
+    def commit():
+        model.transfer(rng)
+        model.upload(rng)
+
+    with serve_bucket(bucket) as environment, Model(tmp_path, "s3://backups/site") as model, running:
+        for name, value in environment.items():
+            monkeypatch.setenv(name, value)
+        if scope == "all databases":
+            model.create("a")
+        commit()
+        run_pass(job := start_job(running))
+        cases = list(itertools.product(["idle", "commit", "second writer"], [1, 3, None])) * rounds
+        for event, lost in rng.sample(cases, len(cases)):
+            bucket.journal.clear()
+            commit()
+            run_supervised()
+            bucket.lose(min(lost or len(bucket.journal), len(bucket.journal)))
+            if event == "second writer":  # its files take the numbers of the lost manifests and cuts
+                model.transfer(rng)
+                with ExitStack() as stack:
+                    run_pass(start_job(stack))
+            if event != "idle":
+                commit()
+            clock.set(time.time() + rng.choice([0, 0, 5, 70]))
+            run_supervised()
+            backups = model.open_set()
+            assert not any(verify(backups.archive(each)) for each in ["", *backups.list_ids()]), (event, lost)
+            model.runs.append((now := timestamp_tid(time.time()), model.names))
+            found = model.read(None) if scope == "all databases" else model.read_default()
+            assert found == model.expect(now), (event, lost)
+    assert restarts
 
 
 class Killed(BaseException):

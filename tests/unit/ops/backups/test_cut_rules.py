@@ -173,7 +173,7 @@ def test_a_prune_keeps_the_cut_and_counts_back_from_it(monkeypatch, last, split_
     backups, cut, entry = BackupSet(Mock()), Cut(cut_time, [], split_after), make_entry(last)
     backups.archive = str
     backups.prune(cut, entry, "rule", keep_from=keep_from)
-    mocks.prune.assert_called_with(SHOP, "rule", now, after_run=False, keep_from=tid(1))
+    mocks.prune.assert_called_with(SHOP, "rule", now, after_run=False, keep_from=tid(1), verifier=None)
     for is_confirmed, time in (False, now), (True, NOW):
         backups.preview(cut, entry, "rule", keep_from, is_confirmed=is_confirmed)
         mocks.preview.assert_called_with(SHOP, "rule", time, keep_from=tid(1), is_confirmed=is_confirmed)

@@ -3,7 +3,7 @@
 import os
 from contextlib import suppress
 from types import SimpleNamespace
-from unittest.mock import Mock
+from unittest.mock import ANY, Mock
 
 import pytest
 from raftstorage.client.backup.archive import Archive
@@ -81,7 +81,7 @@ def make_subscription(name, last=LAST, **fields):
 )
 def test_each_task_is_repeated_after_its_interval_or_if_the_clock_has_stepped_back(world, caplog, after, steps):
     assert run(world) == "check subscribe compact clean_up prune"
-    assert world.mocks.prune.call_args.kwargs == {"after_run": True}
+    assert world.mocks.prune.call_args.kwargs == {"after_run": True, "verifier": ANY}
     assert run(world) == "subscribe compact"
     assert run(world, after) == steps
     assert not caplog.records

@@ -2,7 +2,7 @@
 
 from contextlib import contextmanager
 from types import SimpleNamespace
-from unittest.mock import Mock
+from unittest.mock import ANY, Mock
 
 import pytest
 from raftstorage.client.backup.name_record import NameRecord
@@ -91,7 +91,7 @@ def test_an_idle_set_repeats_each_task_after_its_interval(world, after, runs, cl
     assert first == (dict.fromkeys(NAMES, SAVED), {}, world.backups.latest_cut(), [])
     assert [each[1:4] for each in first.cut.databases] == [(name, tid(2), tid(1)) for name in NAMES]
     assert list_pruned(world) == NAMES == world.connections
-    assert world.mocks.prune.call_args.kwargs == {"after_run": True, "keep_from": MAX_TID}
+    assert world.mocks.prune.call_args.kwargs == {"after_run": True, "keep_from": MAX_TID, "verifier": ANY}
     assert world.jobs["shop"].run.call_args.kwargs == {"cleans_up": False}
     second = run(world, after)
     assert (list(second.saved), second.cut.number) == (NAMES * runs, 1 + runs)

@@ -1,5 +1,6 @@
 """The budgets of a continuous backup for requests and bytes, in a mock bucket."""
 
+import itertools
 import math
 import time
 from contextlib import suppress
@@ -7,19 +8,24 @@ from dataclasses import replace
 from unittest.mock import Mock
 
 import pytest
-from raftstorage.client.backup.archive import Archive
+from raftstorage.client.backup import segment
+from raftstorage.client.backup.archive import Archive, try_create
 from raftstorage.client.backup.cuts import CUT
 from raftstorage.client.backup.locations import open_store
 from raftstorage.client.backup.manifest import encode_manifest, manifest_name
 from raftstorage.client.backup.stores import BackupError, Refused, Unavailable
 from raftstorage.client.cluster.calls.admin import list_subscriptions
-from raftstorage.ops.backups import cleanup, set_job
+from raftstorage.ops.backups import cleanup, compaction, set_job
 from raftstorage.ops.backups.backup_set import BackupSet, is_backup_set
+from raftstorage.ops.backups.job import start_backup_job
 from raftstorage.ops.backups.prune import Retention, prune
+from raftstorage.ops.backups.repair import FileCheck
+from raftstorage.ops.backups.verify import verify
+from raftstorage.ops.commands import backup_all
 from raftstorage.ops.sites.sources import BackupSource
 from raftstorage.proto.storage_pb2 import Delay
 from raftstorage.proto.stores import bucket as bucket_module
-from raftstorage.proto.tids import timestamp_tid
+from raftstorage.proto.tids import Z64, timestamp_tid
 
 from tests.unit.node.databases import write
 from tests.unit.ops.backups.simulated_time import DAY
@@ -28,6 +34,7 @@ from tests.unit.ops.backups.traffic import LOCATION, Site
 pytestmark = pytest.mark.integration
 
 HOUR, MB = 3600, 10**6
+KEEP = Retention(days=1, weeks=4)
 
 
 @pytest.fixture
@@ -60,6 +67,99 @@ def test_merges_and_cleanups_read_a_multiple_of_the_commits(site):
     with site.scale_down(100):
         days = [site.measure_day(passes, DAY / passes, size) for _ in range(2)]
     assert days[-1]["segments"] <= 12 * passes * size
+
+
+@pytest.fixture
+def pruned_site(site, monkeypatch):
+    """A site whose next prune keeps a large segment, rewrites a small one, and deletes a blob."""
+    monkeypatch.setattr(segment, "TAIL_BYTES", 512)
+    monkeypatch.setattr(segment, "FRAME_BYTES", 4096)
+    monkeypatch.setattr(compaction, "MIN_SEGMENT_BYTES", 0)
+    site.grow(200_000)
+    site.run_pass()
+    site.run_pass(8 * DAY + HOUR)
+    site.run_pass(2 * DAY)
+    prune(Archive(open_store(LOCATION)), KEEP)
+    site.run_pass()
+    site.run_pass(2 * DAY)
+    site.bucket.put(f"site/blobs/00/{0:064}", b"blob", time.time() - DAY)
+    return site
+
+
+def start_pruning(site, path):
+    """Return a function that prunes the site's backup in one of the three ways."""
+    if path == "backup prune":
+        return lambda: backup_all.prune(BackupSet(open_store(LOCATION)), KEEP, dry_run=False, as_json=True)
+    if path == "backup --all --keep":
+        return site.start_job(KEEP)[1].run
+    archive = Archive(open_store(LOCATION))
+    site.patch.setattr("raftstorage.ops.backups.job.is_backup_set", lambda _: False)
+    return start_backup_job(archive, site.db.storage.cluster, keep=KEEP, require_existing=False).run
+
+
+@pytest.mark.parametrize("path", ["backup prune", "backup --all --keep", "backup --keep"])
+def test_each_prune_verifies_the_segments_that_it_keeps_exactly_once(pruned_site, monkeypatch, path):
+    before = Archive(open_store(LOCATION)).manifest
+    large, run = max(before.parts, key=lambda part: part.size), start_pruning(pruned_site, path)
+    assert pruned_site.count_reads(run)[large.name] / large.size == pytest.approx(1, abs=0.1)
+    after = Archive(open_store(LOCATION)).manifest
+    assert large in after.parts and after.pruned > before.pruned
+
+    # The next prune is due before the next file check, and while the verification is valid for a cleanup.
+    monkeypatch.setattr("raftstorage.ops.backups.job.PRUNE_INTERVAL_SECONDS", 60)
+    monkeypatch.setattr(set_job, "PRUNE_INTERVAL_SECONDS", 60)
+    pruned_site.clock.advance(HOUR)
+    pruned_site.bucket.put(f"site/blobs/00/{0:064}", b"blob", time.time() - DAY)
+    assert pruned_site.count_reads(run)[large.name] / large.size == pytest.approx(1, abs=0.1)
+
+
+def answer_404(site, monkeypatch, is_lost):
+    """Mock a proxy that answers 404 whenever `is_lost` accepts the method and the target of a request."""
+    respond = site.bucket._respond
+
+    def respond_through_proxy(method, target, *more):
+        return (404, b"404 page not found", "") if is_lost(method, target) else respond(method, target, *more)
+
+    monkeypatch.setattr(site.bucket, "_respond", respond_through_proxy)
+
+
+@pytest.mark.parametrize("work", ["check by size", "check", "verify", "latest cut", "publish"])
+def test_no_single_404_counts_as_a_loss(site, monkeypatch, work):
+    site.run_pass()
+    last, remaining = site.db.lastTransaction(), 0
+
+    def is_lost(method, target):
+        nonlocal remaining
+        remaining -= "list-type" not in target and method != "PUT"
+        return remaining == -1 and "list-type" not in target and method != "PUT"
+
+    def is_intact():
+        if work == "latest cut":
+            return BackupSet(open_store(LOCATION)).latest_cut().last == last
+        archive = Archive(open_store(LOCATION))
+        if work == "verify":
+            return not verify(archive)
+        if work == "publish":
+            archive.publish(lambda old: old)
+            return archive.manifest.last == last
+        (check := FileCheck(archive)).repair_all(reads_after=last if work == "check by size" else Z64)
+        return not (check.lost or check.unreadable)
+
+    answer_404(site, monkeypatch, is_lost)
+    for position in itertools.count():  # each read in turn gets the 404
+        remaining = position
+        assert is_intact(), position
+        if remaining >= 0:
+            break
+
+
+def test_a_check_asks_again_for_a_segment_that_was_missing_during_an_outage(site, monkeypatch):
+    check, listings = FileCheck(Archive(open_store(LOCATION))), site.bucket.counts["LIST"]
+    answer_404(
+        site, monkeypatch, lambda _, target: "/segments/" in target and site.bucket.counts["LIST"] == listings
+    )
+    check.repair_all()
+    assert not check.lost
 
 
 def test_a_follower_polls_without_listing(site):
@@ -113,24 +213,24 @@ def test_a_cleanup_spares_recent_manifests_whatever_the_stores_clock(site, monke
 
 
 @pytest.mark.parametrize("has_second_writer", [False, True])
-def test_a_paused_writer_does_not_take_a_deleted_number_for_the_latest(site, has_second_writer):
+def test_a_paused_writer_does_not_take_a_deleted_number_for_the_latest(site, monkeypatch, has_second_writer):
     paused, other = Archive(open_store(LOCATION)), Archive(open_store(LOCATION))
 
-    def change_after_pause(old):
+    def create_after_pause(*arguments):
+        monkeypatch.setattr("raftstorage.client.backup.archive.try_create", try_create)
         if has_second_writer:
             publish_many(other)
         site.clock.advance(HOUR)
         if has_second_writer:
             publish_many(other)
             cleanup.clean_up(other)
-        return replace(old, verified=1.0)
+        return try_create(*arguments)
 
+    monkeypatch.setattr("raftstorage.client.backup.archive.try_create", create_after_pause)
     if has_second_writer:
         with pytest.raises(Unavailable, match="another run"):
-            paused.publish(change_after_pause)
-        paused.publish(lambda old: replace(old, verified=1.0))
-    else:
-        paused.publish(change_after_pause)
+            paused.publish(lambda old: replace(old, verified=1.0))
+    paused.publish(lambda old: replace(old, verified=1.0))
     assert Archive(open_store(LOCATION)).manifest.verified == 1.0
 
 

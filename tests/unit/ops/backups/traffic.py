@@ -6,6 +6,7 @@ from collections import Counter
 from contextlib import ExitStack, contextmanager
 
 import pytest
+from persistent.mapping import PersistentMapping
 from raftstorage.client.backup import archive, segment
 from raftstorage.client.backup.locations import open_store
 from raftstorage.ops.backups import compaction
@@ -81,6 +82,18 @@ class Site(ExitStack):
         segments = sum(size for name, size in self.bucket.downloads.items() if "/segments/" in name)
         counts = {**self.bucket.counts, "segments": segments}
         return Counter({kind: count * DAY / (passes * seconds) for kind, count in counts.items()})
+
+    def grow(self, size):
+        """Commit new objects with `size` incompressible bytes in total."""
+        pages = (PersistentMapping(text=os.urandom(min(8192, size - start))) for start in range(0, size, 8192))
+        write(self.db, **{str(self.db.lastTransaction()): PersistentMapping(enumerate(pages))})
+
+    def count_reads(self, work):
+        """Call `work`, and return the bytes that it has read from each segment, by the segment's name."""
+        self.bucket.downloads.clear()
+        work()
+        found = self.bucket.downloads.items()
+        return Counter({name.removeprefix("site/"): size for name, size in found if "/segments/" in name})
 
     @contextmanager
     def scale_down(self, factor):
