@@ -3,10 +3,9 @@
 from __future__ import annotations
 
 import re
-import shlex
 import subprocess
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -14,17 +13,17 @@ from typing import TYPE_CHECKING, Any
 import pytest
 import ZODB
 from persistent.mapping import PersistentMapping
-from raftstorage.ops.local import free_ports
 from ZODB.blob import Blob
 
-from tests.e2e.systemd.manual import ROOT, UNIT, read_blocks
+from tests.e2e.systemd import procedures
+from tests.e2e.systemd.local import SFTP_SERVER, LocalMachines, ZodbSite
+from tests.e2e.systemd.manual import OPERATIONS, PRODUCTION, read_blocks
 
 if TYPE_CHECKING:
     from raftstorage.ops.local import LocalCluster
 
 DOCS = Path(__file__).parents[3] / "docs" / "operations"
 PROGRAMS = Path(sys.executable).parent
-SFTP_SERVER = Path("/usr/lib/openssh/sftp-server")
 
 
 def blocks(page: str, language: str) -> list[str]:
@@ -43,55 +42,42 @@ def sh(commands: str, directory: Path) -> str:
     return done.stdout
 
 
-@pytest.mark.skipif(not SFTP_SERVER.exists(), reason="OpenSSH's sftp-server is not installed")
-def test_the_production_page_leads_to_a_restored_commit(tmp_path: Path, wait_for: Callable[..., Any]) -> None:
-    """Run the page without ssh and systemd, which `tests.e2e.systemd` adds."""
-    (line,) = re.findall(r"^ExecStart=(.*)$", (ROOT / UNIT).read_text(), re.MULTILINE)
-    ports = free_ports(6)
+@pytest.fixture
+def machines(tmp_path: Path) -> Iterator[LocalMachines]:
+    """Machines with mocks of ssh and systemd. `python -m tests.e2e.systemd` runs the procedures on real ones."""
+    if not SFTP_SERVER.exists():
+        pytest.skip("OpenSSH's sftp-server is not installed")
+    with LocalMachines(tmp_path) as machines:
+        yield machines
 
-    def localize(text: str) -> str:
-        """Replace the machines with local ports and directories, and the bucket with a directory."""
-        for number, port in enumerate(ports[:3], 1):
-            text = text.replace(f"node-{number}:7441", f"localhost:{port}")
-        text = text.replace("root@node-$1:/etc/raftstorage", f"localhost:{tmp_path}/etc-$1")
-        return text.replace("s3://", f"{tmp_path}/").replace("/var/lib/raftstorage/node", "data")
 
-    def type_in(commands: str) -> str:
-        """`scp` talks to a local SFTP server, and `ssh` is a mock that does nothing."""
-        programs = f'scp() {{ command scp -D {SFTP_SERVER} "$@" || exit; }}; ssh() {{ :; }}'
-        return sh(f"{programs}\n{localize(definitions)}\n{localize(commands)}", tmp_path)
+def test_the_production_page_leads_to_a_restored_commit(machines: LocalMachines, tmp_path: Path) -> None:
+    procedures.deploy(machines, with_upkeep=True)
+    machines.run_as_admin(*read_blocks(PRODUCTION, "Connect the application"))
+    installed = tmp_path / "node-1/etc/raftstorage/tls/tls.crt"
+    first = installed.read_text()
+    machines.run_as_admin(*read_blocks(OPERATIONS, "Renew the certificates"))
+    assert first != installed.read_text() == (tmp_path / "certs/node-1/tls.crt").read_text()
+    machines.save("example.py", *read_blocks(PRODUCTION, "Connect the application", "python"))
+    machines.run("python example.py")
+    (rehearsal,) = read_blocks(PRODUCTION, "Rehearse a restore")
+    attempt = f"rm -rf restored; ({rehearsal}) || true"
+    machines.wait_for(lambda: "['greeting']" in machines.run_as_admin(attempt), "the commit in a restored backup")
 
-    definitions = read_blocks("production.md", "Start the cluster")[0]
-    (config,) = map(localize, blocks("production.md", "toml"))
-    (tmp_path / "node.toml").write_text(config)
-    (tmp_path / "store.env").touch()
-    for directory in ("backups", "etc-1/tls", "etc-2/tls", "etc-3/tls"):
-        (tmp_path / directory).mkdir(parents=True)
-    type_in(*read_blocks("production.md", "Configure the cluster"))
-    type_in("for n in 1 2 3; do copy_files $n; done")
-    first = (tmp_path / "etc-1/tls/tls.crt").read_text()
-    type_in(*read_blocks("systemd-operations.md", "Renew the certificates"))
-    assert first != (tmp_path / "etc-1/tls/tls.crt").read_text() == (tmp_path / "certs/node-1/tls.crt").read_text()
-    running = []
-    try:
-        for number, port in enumerate(ports[:3], 1):
-            etc = tmp_path / f"etc-{number}"
-            listening = config.replace("0.0.0.0:7441", f"127.0.0.1:{port}")
-            (etc / "node.toml").write_text(listening.replace("0.0.0.0:9441", f"127.0.0.1:{ports[-number]}"))
-            own = line.replace("%i", str(number)).replace("/opt/raftstorage/bin/python", sys.executable)
-            own = own.replace("/etc/raftstorage", str(etc))
-            with (tmp_path / f"log-{number}").open("w") as log:
-                running.append(subprocess.Popen(shlex.split(own), stdout=log, stderr=log))
-        assert "all is well" in type_in("wait_until_healthy")
-        (application,) = blocks("production.md", "python")
-        sh(f"python -c {shlex.quote(localize(application))}", tmp_path)
-        (rehearsal,) = read_blocks("production.md", "Rehearse a restore")
-        attempt = f"rm -rf restored; ({rehearsal}) || true"
-        wait_for(lambda: "['greeting']" in type_in(attempt), "the commit in a restored backup")
-    finally:
-        for process in running:
-            process.terminate()
-    assert [process.wait(30) for process in running] == [0, 0, 0]
+
+@pytest.mark.timeout(600)
+def test_a_site_in_a_named_database_survives_all_procedures(machines: LocalMachines) -> None:
+    site = ZodbSite(machines)
+    site.upload()
+    procedures.deploy(machines, with_upkeep=False)
+    procedures.create_database(site)
+    procedures.rehearse_move(site)
+    procedures.move_in(site)
+    procedures.turn_on_upkeep(site)
+    procedures.replace_machine(site)
+    procedures.recover(site)
+    procedures.restore(site)
+    procedures.pack(site)
 
 
 def test_restore_to_a_point_in_time(

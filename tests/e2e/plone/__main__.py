@@ -32,12 +32,15 @@ from raftstorage.ops.local import LocalCluster
 
 from tests.bench.harness import run
 from tests.e2e.plone.editors import Editors
-from tests.e2e.plone.origins import GUIDE, ORIGINS, Origin
+from tests.e2e.plone.origins import ORIGINS, Origin
 from tests.e2e.plone.site import Site
+from tests.e2e.systemd.manual import MOVING, PLONE, read_blocks
 
-CREATE, FIRST_IMPORT, LAST_IMPORT, VERIFY, EXPORT = re.findall(r"^ *(raftstorage .*)", GUIDE, re.MULTILINE)[:5]
-(URI,) = re.findall(r"RAFTSTORAGE_URI=([^`]+)", GUIDE)
-NODES = re.compile(r"node-1:7441[\w:,-]*")
+CREATE = read_blocks(PLONE, "Create the database")[0].splitlines()[0]
+FIRST_IMPORT, LAST_IMPORT, VERIFY = map(str.strip, read_blocks(MOVING, "Move in"))
+(EXPORT,) = map(str.strip, read_blocks(MOVING, "Go back"))
+(URI,) = re.findall(r"RAFTSTORAGE_URI=(.+)", *read_blocks(PLONE, "Select the storage"))
+NODES = re.compile(r"node-1:7441[\w:,-]*|\$nodes")
 FILLER_RECORD_BYTES, FILLER_RECORDS_PER_COMMIT = 1000, 100
 
 

@@ -1,4 +1,4 @@
-"""Command line of the systemd campaign: `python -m tests.e2e.systemd CACHE --old REVISION`."""
+"""Command line of the systemd campaign: `python -m tests.e2e.systemd CACHE`."""
 
 from __future__ import annotations
 
@@ -12,9 +12,10 @@ import typer
 
 from tests.e2e.hosts.network import find_skip_reason
 from tests.e2e.systemd.cache import build_root, download_wheels
-from tests.e2e.systemd.campaign import STEPS
+from tests.e2e.systemd.campaign import list_steps, require_no_crash
 from tests.e2e.systemd.lab import Lab
 from tests.e2e.systemd.manual import ROOT
+from tests.e2e.systemd.plone import PloneSite
 
 
 def extract(revision: str, directory: Path) -> Path:
@@ -24,28 +25,32 @@ def extract(revision: str, directory: Path) -> Path:
     return directory
 
 
-def prepare_lab(cache: Path, old: str) -> Lab:
-    directory = cache / "run"
+def prepare_lab(cache: Path, old: str, *, has_bucket: bool) -> Lab:
+    directory = cache / ("run-bucket" if has_bucket else "run-directory")
     shutil.rmtree(directory, ignore_errors=True)
-    checkouts = {"old": extract(old, directory / "old"), "new": extract("HEAD", directory / "new")}
+    revisions = {"old": old, "new": "HEAD"}
+    checkouts = {name: extract(revision, directory / name) for name, revision in revisions.items() if revision}
     (wheels,) = {download_wheels(cache, each) for each in checkouts.values()}
-    return Lab(directory, build_root(cache), wheels, checkouts)
+    return Lab(directory, build_root(cache), wheels, checkouts, has_bucket=has_bucket)
 
 
 def main(
-    cache: Annotated[Path, typer.Argument(help="Directory for downloads. Its subdirectory `run` is replaced.")],
-    old: Annotated[str, typer.Option(help="Git revision of the release from which to upgrade to HEAD.")],
+    cache: Annotated[Path, typer.Argument(help="Keeps downloads, Plone, and each kind of backup's last run.")],
+    old: Annotated[str, typer.Option(help="Start with this git revision, and upgrade to HEAD.")] = "",
+    bucket: Annotated[bool, typer.Option("--bucket/--directory", help="The kind of backup.")] = True,
 ) -> None:
-    """Type the manual's systemd procedures into three containers, while an application commits."""
+    """Type the Plone guide and the systemd procedures into containers, while files are uploaded to Plone."""
     missing = [each for each in ("systemd-nspawn", "debootstrap", "ssh", "scp") if not shutil.which(each)]
     if reason := find_skip_reason() or (missing and f"these commands are missing: {', '.join(missing)}"):
         raise SystemExit(f"cannot run the campaign: {reason}")
     started = time.monotonic()
-    with prepare_lab(cache.resolve(), old) as lab:
+    with prepare_lab(cache.resolve(), old, has_bucket=bucket) as lab:
         lab.start()
-        for step in STEPS:
+        site = PloneSite(lab)
+        for step in list_steps(lab):
             print(f"{time.monotonic() - started:4.0f} s: {step.__doc__}", flush=True)
-            step(lab)
+            step(site)
+            require_no_crash(lab)
     print(f"{time.monotonic() - started:4.0f} s: all steps have passed")
 
 

@@ -3,15 +3,19 @@
 from __future__ import annotations
 
 import hashlib
+import re
 import shutil
 import subprocess
 import sys
 import tomllib
 from pathlib import Path
 
+from tests.e2e.systemd.manual import ROOT
+
 SUITE, PYTHON_VERSION = "bookworm", "3.11"
 PACKAGES = "systemd,systemd-sysv,dbus,openssh-server,python3-venv"
 EXTRAS = ("backup", "node", "tls", "uvloop", "zodb")
+PLONE_VERSIONS = "helm/examples/plone/constraints.txt"
 
 
 def build_root(cache: Path) -> Path:
@@ -25,16 +29,20 @@ def build_root(cache: Path) -> Path:
 
 
 def download_wheels(cache: Path, checkout: Path) -> Path:
-    """Return a directory with all wheels that building and installing `checkout` needs."""
+    """Return a directory with all wheels that building and installing `checkout`, and installing Plone, need."""
     settings = tomllib.loads((checkout / "pyproject.toml").read_text())
     project = settings["project"]
     wanted = {*settings["build-system"]["requires"], *project["dependencies"]}
     wanted.update(each for extra in EXTRAS for each in project["optional-dependencies"][extra])
-    requirements = sorted(each for each in wanted if not each.startswith("raftstorage["))
     wheels = cache / "wheels"
+    _download(wheels, sorted(each for each in wanted if not each.startswith("raftstorage[")))
+    _download(wheels, ["--no-deps", *re.findall(r"(?m)^\w.*", (ROOT / PLONE_VERSIONS).read_text())])
+    return wheels
+
+
+def _download(wheels: Path, requirements: list[str]) -> None:
     done = wheels / f".{hashlib.sha256(repr(requirements).encode()).hexdigest()}"
     if not done.exists():
         options = ["--quiet", "--only-binary=:all:", f"--python-version={PYTHON_VERSION}", f"--dest={wheels}"]
         subprocess.run([sys.executable, "-m", "pip", "download", *options, *requirements], check=True)
         done.touch()
-    return wheels

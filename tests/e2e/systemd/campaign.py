@@ -1,123 +1,50 @@
-"""The steps of the campaign. Each types a procedure of the manual, and checks its effect by other means."""
+"""The order of the campaign's steps, and the steps that need real machines. `procedures` has the others."""
 
 from __future__ import annotations
 
 import json
-import re
-import shutil
 import socket
 import ssl
-import sys
-import time
-from collections.abc import Iterator
-from contextlib import contextmanager
-from typing import Any
+from collections.abc import Callable
 
-from tests.e2e.systemd.lab import ADMIN, NODES, TIMEOUT_SECONDS, CampaignError, Lab, wait_for
-from tests.e2e.systemd.manual import UNIT, read_blocks
-
-PRODUCTION, OPERATIONS = "production.md", "systemd-operations.md"
-#: An election timeout of 3 s with few ticks, because all machines share a few cores.
-SLOW_MACHINE_OPTIONS = "tick-ms = 200\nelection-ticks = 15\n"
-APPLICATION = "tests.e2e.systemd.application"
-
-
-def require(condition: object, problem: str) -> None:
-    if not condition:
-        raise CampaignError(problem)
-
-
-def type_as_admin(lab: Lab, commands: str) -> str:
-    return lab.run(f". ./admin.sh\n{commands}")
-
-
-def read_status(lab: Lab) -> Any:
-    command = "raftstorage status --cluster $nodes --tls certs/alice --json 2>/dev/null || true"
-    return json.loads(type_as_admin(lab, command))
+from tests.e2e.systemd import procedures
+from tests.e2e.systemd.lab import ADMIN, Lab
+from tests.e2e.systemd.machines import NODES, require
+from tests.e2e.systemd.manual import OPERATIONS, PLONE, UNIT, read_blocks
+from tests.e2e.systemd.plone import PloneSite
+from tests.e2e.systemd.procedures import require_three_voters, set_option
 
 
 def read_pids(lab: Lab) -> list[str]:
     return [lab.run_on(number, f"systemctl show -P MainPID raftstorage@{number}") for number in NODES]
 
 
-def set_option(lab: Lab, name: str, value: str) -> None:
-    path = lab.directory / "node.toml"
-    path.write_text(re.sub(rf"(?m)^{name} = .*\n", "", path.read_text()) + f"{name} = {value}\n")
-
-
-@contextmanager
-def committing(lab: Lab) -> Iterator[None]:
-    """Run the application before, during and after the block. Then compare the data, with an empty cache."""
-
-    def wait_for_commits() -> None:
-        before = acknowledged.stat().st_size
-        wait_for(lambda: process.poll() is not None or acknowledged.stat().st_size > before, "a commit", 0.5)
-
-    acknowledged = lab.directory / "acknowledged"
-    acknowledged.touch()
-    process = lab.hosts.spawn("application", ADMIN, sys.executable, "-m", APPLICATION, "write")
-    try:
-        wait_for_commits()
-        yield
-        wait_for_commits()
-    finally:
-        process.terminate()
-        status = process.wait(TIMEOUT_SECONDS)
-        lab.hosts.kill("application")
-    require(status == 0, f"the application has failed: {lab.hosts.read_log('application')[-3000:]}")
-    compare_data(lab)
-
-
-def compare_data(lab: Lab) -> None:
-    shutil.rmtree(lab.directory / "blobs")
-    print(f"  {lab.run(f'python -m {APPLICATION} compare').splitlines()[-1]}")
-
-
-def require_three_voters(lab: Lab) -> None:
-    """Check that the machines form one healthy cluster, and that no node has crashed."""
-    status = read_status(lab)
-    roles = sorted(each.get("role", "") for each in status["nodes"])
-    require(roles == ["follower", "follower", "leader"], f"the cluster is incomplete: {status}")
+def require_no_crash(lab: Lab) -> None:
     for number in NODES:
         restarts = lab.run_on(number, f"systemctl show -P NRestarts raftstorage@{number}")
         require(restarts == "0", f"systemd has restarted node {number} {restarts} times")
 
 
-def install_machine(lab: Lab, number: int, release: str) -> None:
-    (commands,) = read_blocks(PRODUCTION, "Install")
-    lab.run_on(number, f"cd {release}\n{commands}")
+def start_old_site(site: PloneSite) -> None:
+    """Start Plone on ZEO, and upload files."""
+    site.start_old()
+    for _ in range(6):
+        site.upload()
 
 
-def replace_machines(lab: Lab, *numbers: int) -> None:
-    for number in numbers:
-        lab.destroy(number)
-    for number in numbers:
-        lab.boot(number)
-        install_machine(lab, number, "new")
-
-
-def install(lab: Lab) -> None:
-    """Install the old release under the new unit, and run the page's application and rehearsal."""
+def deploy(site: PloneSite) -> None:
+    """Install the first release under the new unit, and start the cluster."""
+    lab = site.machines
+    release = next(iter(lab.checkouts))
     for number in NODES:
-        lab.run_on(number, f"[ -e old/{UNIT} ] || install -D -m 0644 new/{UNIT} old/{UNIT}")
-        install_machine(lab, number, "old")
-    (options,) = read_blocks(PRODUCTION, "Configure the cluster", "toml")
-    definitions, start, _ = read_blocks(PRODUCTION, "Start the cluster")
-    (lab.directory / "node.toml").write_text(options + SLOW_MACHINE_OPTIONS)
-    (lab.directory / "store.env").write_text("".join(f"{k}={v}\n" for k, v in lab.store_variables.items()))
-    (lab.directory / "admin.sh").write_text(definitions)
-    lab.run(*read_blocks(PRODUCTION, "Configure the cluster"))
-    lab.run(start)
-    require_three_voters(lab)
-    (lab.directory / "example.py").write_text(*read_blocks(PRODUCTION, "Connect the application", "python"))
-    lab.run("python example.py")
-    (rehearsal,) = read_blocks(PRODUCTION, "Rehearse a restore")
-    command = f"rm -rf restored; . ./admin.sh; ({rehearsal}) | grep greeting"
-    wait_for(lambda: lab.succeeds(command), "the commit in the backup", 5)
+        lab.run_on(number, f"[ {release} = new ] || install -D -m 0644 new/{UNIT} {release}/{UNIT}")
+    lab.install_nodes(release, *NODES)
+    procedures.deploy(lab, with_upkeep=False)
 
 
-def renew(lab: Lab) -> None:
+def renew(site: PloneSite) -> None:
     """Renew the certificates. Every node must present its new certificate without a restart."""
+    lab = site.machines
 
     def read_issued() -> list[bytes]:
         paths = (lab.directory / f"certs/node-{number}/tls.crt" for number in NODES)
@@ -134,103 +61,81 @@ def renew(lab: Lab) -> None:
             return tls.getpeercert(binary_form=True)
 
     old, pids = read_issued(), read_pids(lab)
-    with committing(lab):
-        type_as_admin(lab, *read_blocks(OPERATIONS, "Renew the certificates"))
+    with site.editing():
+        lab.run_as_admin(*read_blocks(OPERATIONS, "Renew the certificates"))
+        lab.run(read_blocks(PLONE, "Create the database")[-1])
         require(set(read_issued()).isdisjoint(old), "no new certificates were issued")
-        wait_for(lambda: [fetch_certificate(number) for number in NODES] == read_issued(), "the new certificates")
+        lab.wait_for(lambda: list(map(fetch_certificate, NODES)) == read_issued(), "the new certificates")
     require(read_pids(lab) == pids, "a node has restarted")
 
 
-def upgrade(lab: Lab) -> None:
+def upgrade(site: PloneSite) -> None:
     """Upgrade one node, roll it back, and upgrade all nodes."""
+    lab = site.machines
     commands, restart = read_blocks(OPERATIONS, "Upgrade")
-    with committing(lab):
+    with site.editing():
         for number, release in [(1, "new"), (1, "old"), *((number, "new") for number in NODES)]:
             show_pid = f"systemctl show -P MainPID raftstorage@{number}"
             before = lab.run_on(number, show_pid)
             lab.run_on(number, f"cd {release}\n{commands if release == 'new' else commands.split(' &&')[0]}")
-            type_as_admin(lab, restart.replace("start_node 1", f"start_node {number}"))
+            lab.run_as_admin(restart.replace("start_node 1", f"start_node {number}"))
             installed = "/opt/raftstorage/lib/python3*/site-packages/raftstorage/node"
             lab.run_on(number, f"diff -rq -x __pycache__ {release}/node {installed}")
             require(lab.run_on(number, show_pid) != before, f"node {number} was not restarted")
     require_three_voters(lab)
 
 
-def run_upkeep(lab: Lab) -> None:
-    """Try an invalid option. Then move the daily jobs to the present, and wait until all have succeeded."""
-
-    def has_run() -> bool:
-        jobs = {each["name"]: each for each in read_status(lab)["jobs"]}
-        require(not any(each["failures"] for each in jobs.values()), f"a job has failed: {jobs}")
-        return all(jobs[name]["last_success"] for name in ("backup", "pack", "prune", "verify", "backup-try"))
-
+def try_invalid_option(site: PloneSite) -> None:
+    """Try an invalid option, which must stop no node."""
+    lab = site.machines
     (change,) = read_blocks(OPERATIONS, "Change an option")
     pids = read_pids(lab)
-    with committing(lab):
-        set_option(lab, "upkeep-time", '"never"')
-        require("upkeep-time" in type_as_admin(lab, change), "the invalid option was not reported")
-        require(read_pids(lab) == pids, "an invalid option has stopped a node")
-        set_option(lab, "upkeep-time", time.strftime('"%H:%M"', time.gmtime()))
-        set_option(lab, "pack-days", "0.0001")
-        type_as_admin(lab, change)
-        require(set(enumerate(read_pids(lab))).isdisjoint(enumerate(pids)), "a node was not restarted")
-        wait_for(has_run, "the upkeep jobs", 10)
-    exports = read_blocks(PRODUCTION, "Start the cluster")[-1]
-    shown = type_as_admin(
-        lab, f"{exports}raftstorage backup verify s3://backups/site\nraftstorage status --cluster $nodes"
-    )
-    require("packed to" in shown and "restored in" in shown, f"no pack or no test restore: {shown}")
+    set_option(lab, "upkeep-time", '"never"')
+    require("upkeep-time" in lab.run_as_admin(change), "the invalid option was not reported")
+    require(read_pids(lab) == pids, "an invalid option has stopped a node")
+    set_option(lab, "upkeep-time", '"03:00"')
+    lab.run_as_admin("copy_files 1")
     print(f"  {lab.run_on(1, 'systemd-analyze security raftstorage@1 | tail -1')}")
 
 
-def replace_machine(lab: Lab) -> None:
-    """Lose a machine with its disk, and install another."""
-    with committing(lab):
-        replace_machines(lab, 3)
-        type_as_admin(lab, *read_blocks(OPERATIONS, "Replace a lost machine"))
-    require_three_voters(lab)
-
-
-def recover(lab: Lab) -> None:
-    """Lose the data of two nodes, and recover from the third."""
-    *steps, adoption = read_blocks("quorum-loss.md", "Recover with systemd")
-    for number in NODES[1:]:
-        lab.run_on(number, f"systemctl stop raftstorage@{number}; rm -r /var/lib/raftstorage")
-    type_as_admin(lab, "".join(steps))
-    type_as_admin(lab, f"echo yes | {adoption}")
-    with committing(lab):
-        require_three_voters(lab)
-
-
-def restore(lab: Lab) -> None:
-    """Restore the whole cluster, directly after its last commit."""
-    old = read_status(lab)["nodes"][0]["cluster_id"]
-    with committing(lab):
-        pass
-    for commands in read_blocks(OPERATIONS, "Restore the cluster"):
-        type_as_admin(lab, commands)
-    compare_data(lab)
-    require_three_voters(lab)
-    require(read_status(lab)["nodes"][0]["cluster_id"] != old, "the old database is still running")
-    metrics = lab.hosts.fetch(ADMIN, "node-1", 9441, "/metrics")
-    require("\nraftstorage_node_unplanned_starts 0" in metrics, "the restore counts as a crash")
-
-
-def back_up_to_directory(lab: Lab) -> None:
-    """Back up to a directory, which the unit refuses until a drop-in file allows it."""
+def allow_directory(site: PloneSite) -> None:
+    """Move the backup to a directory that the unit refuses until a drop-in file allows it."""
+    lab = site.machines
     (allow,), (change,) = (read_blocks(OPERATIONS, each) for each in ("Allow a directory", "Change an option"))
     lab.run_on(1, allow.splitlines()[0])
     set_option(lab, "backup", '"/mnt/backups/site"')
-    with committing(lab):
-        type_as_admin(lab, change.replace(" && wait_until_healthy", ""))
-        wait_for(
-            lambda: "Read-only file system" in json.dumps(read_status(lab)), "status to report the refusal", 5
-        )
+    with site.editing():
+        lab.run_as_admin(change.replace(" && wait_until_healthy", ""))
+        lab.wait_for(lambda: "Read-only file system" in json.dumps(lab.read_status()), "the refusal in status")
         for number in NODES:
             lab.run_on(number, allow)
-        type_as_admin(lab, change.replace(" && wait_until_healthy", ""))
-        type_as_admin(lab, "wait_until_healthy")
-    lab.run("raftstorage backup try shared/site --key-file backup.key")
+        lab.run_as_admin(change.replace(" && wait_until_healthy", ""))
+        lab.run_as_admin("wait_until_healthy; as_node 1 backup try $(backup_location)")
 
 
-STEPS = (install, renew, upgrade, run_upkeep, replace_machine, recover, restore, back_up_to_directory)
+def restore(site: PloneSite) -> None:
+    """Restore the whole cluster, directly after its last commit."""
+    procedures.restore(site)
+    metrics = site.machines.hosts.fetch(ADMIN, "node-1", 9441, "/metrics")
+    require("\nraftstorage_node_unplanned_starts 0" in metrics, "the restore counts as a crash")
+
+
+def list_steps(lab: Lab) -> list[Callable[[PloneSite], None]]:
+    """Return the steps, in the order of the pages."""
+    return [
+        start_old_site,
+        deploy,
+        procedures.create_database,
+        PloneSite.install_raftstorage,
+        procedures.rehearse_move,
+        procedures.move_in,
+        procedures.turn_on_upkeep,
+        renew,
+        *[upgrade] * ("old" in lab.checkouts),
+        try_invalid_option,
+        procedures.replace_machine,
+        procedures.recover,
+        restore,
+        procedures.pack,
+        *[allow_directory] * (not lab.has_bucket),
+    ]

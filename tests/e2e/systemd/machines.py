@@ -1,0 +1,80 @@
+"""What the manual's procedures run on: an admin machine, three nodes, and a site's machine."""
+
+from __future__ import annotations
+
+import json
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Callable
+from contextlib import ExitStack
+from pathlib import Path
+from typing import Any
+
+NODES = (1, 2, 3)
+
+
+class CampaignError(Exception):
+    """A command has failed, or has not had the effect that the manual promises."""
+
+
+def require(condition: object, problem: str) -> None:
+    if not condition:
+        raise CampaignError(problem)
+
+
+class Machines(ExitStack, ABC):
+    """Machines that the admin machine reaches with `ssh`.
+
+    Attributes:
+        directory: The working directory on the admin machine. Its file `transcript` has all commands.
+        store_variables: The bucket's credentials, or none if the backup is a directory.
+    """
+
+    #: No command or wait takes this long, even on an overloaded machine.
+    timeout_seconds: float
+    poll_seconds: float
+    #: Node options for machines that share a few cores.
+    timing_options: str
+
+    def __init__(self, directory: Path) -> None:
+        super().__init__()
+        self.directory = directory
+        self.store_variables: dict[str, str] = {}
+
+    @abstractmethod
+    def call(self, commands: str) -> tuple[int, str]:
+        """Run commands on the admin machine, and return their exit status and output."""
+
+    @abstractmethod
+    def replace_nodes(self, *numbers: int) -> None:
+        """Lose these machines with their disks, and install new ones."""
+
+    def run(self, commands: str) -> str:
+        """Type commands on the admin machine, and return their output. Raises CampaignError if one fails."""
+        status, output = self.call(commands)
+        with (self.directory / "transcript").open("a") as transcript:
+            print(f"$ {commands}\n{output}\n", file=transcript)
+        require(not status, f"exit status {status}:\n{commands}\n{output[-3000:]}")
+        return output
+
+    def run_as_admin(self, commands: str) -> str:
+        return self.run(f". ./admin.sh\n{commands}")
+
+    def run_as(self, login: str, commands: str) -> str:
+        return self.run(f"ssh {login} bash -e <<'END'\n{{\n{commands}\n}} </dev/null\nEND")
+
+    def run_on(self, number: int, commands: str) -> str:
+        return self.run_as(f"root@node-{number}", commands)
+
+    def save(self, name: str, text: str) -> None:
+        self.run(f"cat > {name} <<'END'\n{text}END")
+
+    def read_status(self) -> Any:
+        command = "raftstorage status --cluster $nodes --timeout 30s --json 2>/dev/null || true"
+        return json.loads(self.call(f". ./admin.sh; {command}")[1])
+
+    def wait_for(self, condition: Callable[[], object], what: str) -> None:
+        deadline = time.monotonic() + self.timeout_seconds
+        while not condition():
+            require(time.monotonic() < deadline, f"timed out waiting for {what}")
+            time.sleep(self.poll_seconds)

@@ -1,0 +1,44 @@
+# Mocks of ssh and systemd, for `local.py`. Each machine is a directory in $MACHINES, which is also its home directory.
+# Needs $PROGRAMS, $SFTP_SERVER, $EXEC_START, and the ports of the nodes in $PORTS.
+
+ssh() (
+    export HOST=${1#*@}
+    export HOME=$MACHINES/$HOST
+    shift
+    cd "$HOME"
+    unset "${!RAFTSTORAGE_@}"
+    eval "$(localize "$*")"
+)
+localize() { sed -E "s#/opt/raftstorage/bin#$PROGRAMS#g; s#/(etc|var/lib)/raftstorage#$HOME&#g" <<<"$1"; }
+scp() {
+    local target=${*: -1}
+    target=${target#*@}
+    command scp -D "$SFTP_SERVER" "${@:1:$#-1}" "localhost:$MACHINES/${target/://}" || exit
+}
+chown() { :; }
+sleep() { command sleep 0.2; }
+runuser() { RAFTSTORAGE_NODE_DIR=$HOME/var/lib/raftstorage/node "${@:4}"; }
+systemd-run() (
+    while [[ $1 = -* ]]; do
+        case $1 in
+            -E) export "$2" && shift ;;
+            -p | --uid) shift ;;
+        esac
+        shift
+    done
+    "$@"
+)
+systemctl() {
+    local id=${*: -1} ports=($PORTS)
+    id=${id#*@}
+    [ "$1" != enable ] || return 0
+    # The node holds the lock until it exits.
+    flock -n lock true || { kill -"${SIGNAL:-TERM}" "$(cat pid)" && flock lock true; }
+    [ "$1" = restart ] || return 0
+    {
+        flock 9
+        setsid $(localize "${EXEC_START//%i/$id}") --dir "$HOME/var/lib/raftstorage/node" \
+            --listen "127.0.0.1:${ports[id - 1]}" --metrics "127.0.0.1:${ports[id + 2]}" </dev/null >>"../$HOST.log" 2>&1 &
+        echo $! >pid
+    } 9>lock
+}
