@@ -17,6 +17,7 @@ from __future__ import annotations
 import re
 import time
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
 from itertools import chain, count
 from typing import NamedTuple
@@ -34,7 +35,7 @@ from .manifest import (
     read_checksummed,
 )
 from .name_record import NameRecord, decode_name_record
-from .stores import File, Missing, Store
+from .stores import File, Missing, Refused, Store
 
 #: The number of most recent cuts that are never deleted.
 MIN_RETAINED_CUTS = 20
@@ -231,8 +232,9 @@ class CutFiles:
 
     def confirm(self, cut: Cut) -> bool:
         """Return whether the store still has a published cut. If not, the next cut does not build on that cut."""
-        if self._store.stat(_cut_name(cut.number)):
-            return True
+        with suppress(Refused):  # under some access policies, a store answers 403 for a missing file
+            if self._store.stat(_cut_name(cut.number)):
+                return True
         self._published = None
         return False
 

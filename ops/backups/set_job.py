@@ -147,7 +147,7 @@ class BackupSetJob(ExitStack):
 
     @cached_property
     def _initial_cut(self) -> Cut | None:
-        """The latest cut of an earlier job."""
+        """The latest cut of an earlier job, or the cut of this job that the store no longer has."""
         return self._backups.latest_cut()
 
     def _disconnect_all(self) -> None:
@@ -168,7 +168,7 @@ class BackupSetJob(ExitStack):
         begun = time.time()
         # A cut is written after its manifests, so one request shows whether the store has lost its latest writes.
         if self._cut and not self._backups.cuts.confirm(self._cut):
-            self._cut = None
+            self._initial_cut, self._cut = self._cut, None  # after a prune, only a cut has `CutEntry.first`
             for database in self._databases.values():
                 database.next_idle_run = 0.0
         for database in self._databases.values():

@@ -116,6 +116,8 @@ def back_up(
         archive.store.flush()  # a killed run may have published the latest manifest
         archive.confirm_manifest()  # the run succeeds even if it publishes nothing
         archive.publish(lambda old: _refresh_idle(old, cluster, source, run))
+        if archive.manifest.last < done.last:
+            raise Unavailable(f"{archive.store.name} has lost its latest writes: run the backup again")
     source.require_unfenced()
     return done._replace(stale=source.describe_lag())
 
@@ -136,7 +138,7 @@ def _refresh_idle(old: Manifest, cluster: Cluster, source: SourceState, run: _Ru
     The manifest's `checked` time can move backwards. This corrects a time that came from a wrong clock or was
     recorded for a stale site.
     """
-    if old.last > source.last_tid or is_superseded(old, cluster):
+    if old.last != source.last_tid or is_superseded(old, cluster):
         return None
     new = _record_clock(_record_source(old, cluster, source.complete_at), run.clock)
     new = replace(
