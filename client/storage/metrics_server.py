@@ -77,7 +77,11 @@ class _SharedServer:
                 return
             with suppress(OSError):
                 self._listen()
-                log.info("this process now serves its metrics on %s", self._address)
+                check_fork()
+                if self._is_inherited:  # under gevent, the process can fork while `_listen` resolves the host
+                    self._close_server()
+                else:
+                    log.info("this process now serves its metrics on %s", self._address)
                 return
 
     def stop(self) -> None:
@@ -87,6 +91,9 @@ class _SharedServer:
             return
         if self._retry_thread is not None:
             self._retry_thread.join()
+        self._close_server()
+
+    def _close_server(self) -> None:
         if self._server is None or self._thread is None:
             return
         # Wake the server's thread, and free the port even if a child that bypassed the fork hooks has the socket.

@@ -200,26 +200,37 @@ def test_a_child_forked_during_a_scrape_neither_stops_nor_holds_the_port(cluster
 
 FORK_WHILE_RETRYING = """
 from gevent import monkey; monkey.patch_all()
-import os, socket, sys, time
+import errno, gevent, gevent.event, os, socket, sys
 from raftstorage.client import ClientStorage
 from raftstorage.client.storage import metrics_server
 from raftstorage.proto.addresses import split_address
 
-metrics_server.BIND_RETRY_SECONDS = 0.01
-from_parent, to_child = os.pipe()
-with socket.create_server(address := split_address(sys.argv[2])):
-    storage = ClientStorage(sys.argv[1], metrics_address=sys.argv[2])
-    if child := os.fork():
-        storage.close()
+parent, start = os.getpid(), metrics_server.start_http_server
+retrying, forked = gevent.event.AsyncResult(), gevent.event.Event()
+
+def start_in_child(*arguments):  # a mock of a port that is free only for the child
+    if gevent.getcurrent().parent is not None:
+        retrying.set(gevent.getcurrent())
+        if sys.argv[3] == "binding":
+            forked.wait()
+    if os.getpid() == parent:
+        raise OSError(errno.EADDRINUSE, "Address already in use")
+    return start(*arguments)
+
+metrics_server.start_http_server, metrics_server.BIND_RETRY_SECONDS = start_in_child, 0.01
+storage = ClientStorage(sys.argv[1], metrics_address=sys.argv[2])
+retries = retrying.get()
+child = os.fork()
+forked.set()
 if child:
-    os.write(to_child, b"1")
-    sys.exit(os.waitstatus_to_exitcode(os.wait()[1]))
-os.read(from_parent, 1)
-time.sleep(0.05)  # gevent runs the earlier timer of the inherited greenlet first
-os._exit(socket.socket().connect_ex(address) == 0)
+    storage.close()
+    sys.exit(os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]))
+retries.join()
+os._exit(socket.socket().connect_ex(split_address(sys.argv[2])) == 0)
 """
 
 
-def test_a_child_does_not_take_over_the_port_for_its_parent(cluster, address):
-    command = [sys.executable, "-c", FORK_WHILE_RETRYING, cluster.addresses, address]
+@pytest.mark.parametrize("step", ["waiting", "binding"])
+def test_a_child_does_not_take_over_the_port_for_its_parent(cluster, address, step):
+    command = [sys.executable, "-c", FORK_WHILE_RETRYING, cluster.addresses, address, step]
     subprocess.run(command, check=True, timeout=120)
