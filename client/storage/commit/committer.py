@@ -256,7 +256,7 @@ class Committer:
             self._end_transaction()
 
     def commit_one_phase(self, transaction: Any, func: Callable[[bytes], object]) -> tuple[bytes, Sequence[bytes]]:
-        """Commit in one phase, with a single round trip to the leader."""
+        """Commit in one phase, with a single round trip to the leader unless there are blobs or conflicts."""
         active = self.require_active(transaction)
         committed = self._take_turn(active, active.commit, func)
         self._report_commit(active)
