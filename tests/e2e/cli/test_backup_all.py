@@ -91,8 +91,8 @@ def test_a_restore_into_a_cluster_resumes_and_never_overwrites(
         ledgers.transfer("third", "shop", "blog")
     run("backup", tmp_path, "--cluster", nodes, "--all")
 
-    def interrupt(archive, point, *rest):
-        restore_transactions(archive, min(point, middle), *rest)
+    def interrupt(archive, point, *rest, **options):
+        restore_transactions(archive, min(point, middle), *rest, **options)
         if archive.manifest.name == "blog":
             raise Unavailable("interrupted")
 

@@ -1,4 +1,4 @@
-"""When a leader transfers leadership by itself: tables of observations and the resulting transfers."""
+"""When a leader transfers leadership automatically: tables of observations and the resulting transfers."""
 
 from __future__ import annotations
 
