@@ -1,6 +1,5 @@
 """Without `blob_dir`, `open` keeps blob files in a temporary directory."""
 
-import os
 import shutil
 import tempfile
 from pathlib import Path
@@ -8,6 +7,7 @@ from pathlib import Path
 import pytest
 from raftstorage.client import Blob, ClientDisconnected
 from raftstorage.client import open as open_database
+from raftstorage.client.storage import private_directory
 
 from tests.unit.node.databases import start_nodes
 
@@ -59,7 +59,7 @@ def test_exit_of_a_forked_child_keeps_the_directory(db_address, directories, mon
     with open_database(db_address) as db:
         db.run(write)
         with monkeypatch.context() as mock_child:
-            mock_child.setattr(os, "getpid", lambda: 0)
+            mock_child.setattr(private_directory, "identify_process", lambda: (0, 0))
             db.storage._blobs._temporary.remove()
         assert len(directories()) == 1
 
