@@ -111,7 +111,7 @@ def fence(storage):
 def test_all_real_jobs_succeed(site, tmp_path):
     create_key_file(tmp_path / "key")
     hosting = site.start(
-        mock_jobs=False, backup=f"{tmp_path}/backup", backup_keep="7d", pack_days="1ms",
+        mock_jobs=False, backup=f"{tmp_path}/backup", backup_keep="7d", pack_days="1ms", pack_collect=["*"],
         blob_store=f"{tmp_path}/store", offload_after="0", backup_key_file=tmp_path / "key",
     )  # fmt: skip
     write(hosting.database("shop", blob_dir=tmp_path / "blobs"), blob=Blob(bytes(100_000)))

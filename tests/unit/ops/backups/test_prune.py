@@ -459,13 +459,17 @@ def test_a_prune_that_would_lose_a_retained_point_is_refused(site, monkeypatch):
 
 
 def test_a_prune_is_not_published_if_its_new_segment_is_deleted_after_the_check(site):
-    before = site.files()
+    before, read = site.files(), set()
 
     class CleanedUp(DirectoryStore):
         """A mock of another run that deletes unpublished segments once the prune has read them."""
 
+        def stream(self, name):
+            yield from super().stream(name)
+            read.add(name)
+
         def stat(self, name):
-            if site.directory / name not in before:
+            if name in read and site.directory / name not in before:
                 self.remove(name)
             return super().stat(name)
 
