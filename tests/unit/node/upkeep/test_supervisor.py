@@ -111,7 +111,7 @@ def fence(storage):
 def test_all_real_jobs_succeed(site, tmp_path):
     create_key_file(tmp_path / "key")
     hosting = site.start(
-        mock_jobs=False, backup=f"{tmp_path}/backup", backup_keep="7d", pack_days="1ms", pack_collect=["*"],
+        mock_jobs=False, backup=f"{tmp_path}/backup", backup_keep="7d", pack_days="1ms",
         blob_store=f"{tmp_path}/store", offload_after="0", backup_key_file=tmp_path / "key",
     )  # fmt: skip
     write(hosting.database("shop", blob_dir=tmp_path / "blobs"), blob=Blob(bytes(100_000)))
@@ -122,7 +122,8 @@ def test_all_real_jobs_succeed(site, tmp_path):
     site.wait_for(lambda: all(site.jobs("last_success").values()) or any(site.jobs("last_error").values()))
     assert site.jobs("last_error") == dict.fromkeys(JOBS, "")
     status = json.loads(site.command("status", "--strict", "--json").stdout)
-    assert [job["name"] for job in status["jobs"]] == list(JOBS) and not status["notices"]
+    assert [job["name"] for job in status["jobs"]] == list(JOBS)
+    assert ["pack-collect" in notice for notice in status["notices"]] == [True]
     assert engine.pack.tid and not engine.pack.collect and status["databases"][1]["copies"][0]["tried"]
     assert "last success" in site.command("status").stdout
     assert "encrypted" in CliRunner().invoke(app, ["backup", "list", f"{tmp_path}/backup"]).output
