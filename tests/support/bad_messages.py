@@ -54,7 +54,10 @@ class BadMessages:
                 current.extend(self._value(field) for _ in range(rng.randrange(3)))
             elif isinstance(current, MutableMapping):
                 entry = self._value(field)
-                current[entry.key] = entry.value
+                if entry.DESCRIPTOR.fields_by_name["value"].message_type:
+                    current[entry.key].CopyFrom(entry.value)
+                else:
+                    current[entry.key] = entry.value
             elif field.message_type:
                 current.CopyFrom(self._value(field))
             else:

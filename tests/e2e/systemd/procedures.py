@@ -157,7 +157,8 @@ def pack(site: Site) -> None:
 def wait_for_jobs(machines: Machines, since: float, *names: str) -> None:
     def have_succeeded() -> bool:
         jobs = {each["name"]: each for each in machines.read_status()["jobs"]}
-        require(not any(each["failures"] for each in jobs.values()), f"a job has failed: {jobs}")
+        # A job may fail once, because it can become due while a rolling restart has stopped a node.
+        require(all(each["failures"] < 2 for each in jobs.values()), f"a job has failed twice: {jobs}")
         return all((jobs[name]["last_success"] or 0) > since for name in names)
 
     machines.wait_for(have_succeeded, f"the jobs {names}")

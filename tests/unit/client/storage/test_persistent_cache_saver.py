@@ -86,8 +86,10 @@ def test_changes_and_failed_saves_are_saved_within_a_share_of_the_cpu(
 
 
 @pytest.mark.parametrize(("is_closed", "is_forked"), [(False, False), (True, False), (False, True)])
-def test_only_the_first_close_in_the_opening_process_saves(saver, is_closed, is_forked):
-    saver._closed.is_set.return_value, saver._pid = is_closed, saver._pid + is_forked
+def test_only_the_first_close_in_the_opening_process_saves(saver, monkeypatch, is_closed, is_forked):
+    saver._closed.is_set.return_value = is_closed
+    if is_forked:
+        monkeypatch.setattr(persistent_cache, "identify_process", lambda: (0, 0))
     saver.close()
     saves = not (is_closed or is_forked)
     assert saver._file.method_calls == [call.save(saver._cache, "ours", "mine", final=True), call.close()] * saves
