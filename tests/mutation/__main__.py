@@ -1,6 +1,7 @@
 """Draw mutants of safety-critical code, and run their nearest tests.
 
     python -m tests.mutation draw build/first --seed 1 --count 300
+    python -m tests.mutation draw build/order --seed 1 --count 60 --kinds swap variable wait
     python -m tests.mutation run build/first       # resumes if it was interrupted
     python -m tests.mutation report build/first    # prints each survivor that has no reason
 
@@ -18,10 +19,10 @@ import signal
 import sys
 from pathlib import Path
 
-from tests.mutation.areas import AREAS, ROOT
+from tests.mutation.areas import ROOT, SAFETY_AREAS
 from tests.mutation.baseline import Baseline
 from tests.mutation.campaign import Campaign, DrawnMutant, load_reasons, print_report
-from tests.mutation.mutants import find_sites
+from tests.mutation.mutants import KINDS, find_sites
 from tests.mutation.sandbox import open_sandbox
 from tests.mutation.trial import try_nearest_tests, try_tests
 
@@ -37,9 +38,15 @@ def parse_arguments() -> argparse.Namespace:
     for command in (draw, run, report):
         command.add_argument("directory", type=Path, help="holds the campaign's draw and verdicts")
     for command in (run, report):
-        command.add_argument("--area", nargs="+", choices=[area.name for area in AREAS], help="only these areas")
+        command.add_argument(
+            "--area", nargs="+", choices=[area.name for area in SAFETY_AREAS], help="only these areas"
+        )
     draw.add_argument("--seed", type=int, default=1)
     draw.add_argument("--count", type=int, default=300)
+    kinds = "; ".join(f"`{kind}` {effect}" for kind, effect in KINDS.items())
+    draw.add_argument(
+        "--kinds", nargs="+", choices=KINDS, default=list(KINDS), help=f"draw these in equal shares: {kinds}"
+    )
     draw.add_argument("--exclude", nargs="+", type=Path, default=[], metavar="DIRECTORY", help="earlier campaigns")
     again = run.add_mutually_exclusive_group()
     again.add_argument("--only", nargs="+", metavar="ID", help="try these mutants, even if they have a verdict")
@@ -54,7 +61,7 @@ def parse_arguments() -> argparse.Namespace:
 
 def select_mutants(campaign: Campaign, options: argparse.Namespace) -> list[DrawnMutant]:
     """Return the mutants that the command concerns, area by area."""
-    areas = options.area or [area.name for area in AREAS]
+    areas = options.area or [area.name for area in SAFETY_AREAS]
     drawn = campaign.load_mutants()
     mutants = [mutant for area in areas for mutant in drawn if mutant.area == area]
     if options.command == "report":
@@ -76,10 +83,10 @@ def run_mutants(campaign: Campaign, options: argparse.Namespace) -> None:
     selected = select_mutants(campaign, options)
     with open_sandbox(ROOT) as sandbox:
         cache = options.baseline or options.directory.parent / "baseline"
-        baseline = Baseline(cache, sandbox, [module for area in AREAS for module in area.modules])
-        for area in AREAS:
+        baseline = Baseline(cache, sandbox, [module for area in SAFETY_AREAS for module in area.modules])
+        for area in SAFETY_AREAS:
             in_area = [drawn for drawn in selected if drawn.area == area.name]
-            nearest = baseline.load(area.test_files) if in_area and not options.tests else []
+            nearest = baseline.load(area.campaign_tests) if in_area and not options.tests else []
             for drawn in in_area:
                 sites = find_sites(drawn.module, (sandbox.root / drawn.module).read_bytes())
                 mutant = next((each for site in sites for each in site if each.id == drawn.id), None)
@@ -101,10 +108,11 @@ def main() -> int:
     campaign = Campaign(options.directory)
     if options.command == "draw":
         excluded = {mutant.id for earlier in options.exclude for mutant in Campaign(earlier).load_mutants()}
-        campaign.draw(options.seed, options.count, excluded)
+        campaign.draw(options.seed, options.count, options.kinds, excluded)
     elif options.command == "run":
         run_mutants(campaign, options)
     else:
+        print(campaign.describe_draw())
         return int(
             not print_report(select_mutants(campaign, options), campaign.load_verdicts(first=options.first))
         )

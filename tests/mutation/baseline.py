@@ -18,8 +18,9 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from tests.mutation.mutants import Function, digest, list_functions, list_statements
+from tests.mutation.mutants import digest, list_functions, list_statements
 from tests.mutation.sandbox import Result, Sandbox
+from tests.mutation.scopes import Function
 
 MAX_TEST_SECONDS = 600.0
 #: An interruption loses the results of at most this many test files.

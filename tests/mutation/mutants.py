@@ -10,14 +10,26 @@ import ast
 import copy
 import difflib
 import hashlib
+import itertools
 import re
 from collections import Counter
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
+from typing import NamedTuple
 
+from tests.mutation.scopes import Function, find_bound_names, list_blocks
+from tests.mutation.swaps import can_swap
+from tests.mutation.variables import Variables
+
+KINDS = {
+    "expression": "changes an operator, a constant or a condition",
+    "statement": "removes or changes a statement, or removes a table's row",
+    "swap": "swaps two adjacent statements",
+    "variable": "reads another variable, or reads again what the variable had saved",
+    "wait": "drops a `yield from` statement, or starts an operation without its `await`",
+}
 #: The name that stands for a function if a site lies in a module-level table.
 TABLE = "<table>"
-Function = ast.FunctionDef | ast.AsyncFunctionDef
 
 _REPORTING = re.compile(r"(^|\.)_*(log|logger|warnings|\w*metrics|span|tracing)\.")
 _COMPARISONS = {
@@ -49,6 +61,7 @@ _OPPOSITE_CALLS = {"min": "max", "max": "min", "any": "all", "all": "any"}
 class Mutant:
     #: Depends on the module, the function, the statement's first line and the change, but on no position.
     id: str
+    kind: str
     module: str
     function: str
     #: The index of the mutated statement in `list_statements(function)`.
@@ -168,46 +181,101 @@ def _mutate_condition(test: ast.expr) -> list[str]:
     return ["True", "False", f"(not {text})"]
 
 
-def _find_changes(tree: ast.Module) -> Iterator[tuple[str, int, ast.stmt, ast.AST, list[str]]]:
-    """Yield each site's function, statement index, statement, node and possible replacements."""
+def _drop_wait(node: ast.AST) -> list[str]:
+    """Mutate only waits whose result is unused. Any test would notice a missing result."""
+    match node:
+        case ast.Expr(value=ast.YieldFrom()):
+            return ["yield from ()"]  # the function must remain a generator
+        # The operation still runs. A coroutine that never starts would fail every test with Python's warning.
+        case ast.Expr(value=ast.Await(value=operation)):
+            return [f"__import__('asyncio').ensure_future({ast.unparse(operation)})"]
+    return []
+
+
+class _Source:
+    def __init__(self, text: bytes) -> None:
+        self.text = text
+        self.lines = text.splitlines(keepends=True)
+        self._offsets = [0, *itertools.accumulate(map(len, self.lines))]
+
+    def locate(self, node: ast.AST) -> slice:
+        start = self._offsets[node.lineno - 1] + node.col_offset
+        return slice(start, self._offsets[node.end_lineno - 1] + node.end_col_offset)
+
+
+class _Change(NamedTuple):
+    kind: str
+    #: The innermost statement at the start of the span.
+    statement: ast.stmt
+    span: slice
+    replacements: list[str]
+
+
+def _find_swaps(node: ast.AST, bound: dict[ast.stmt, set[str]], source: _Source) -> Iterator[_Change]:
+    for block in list_blocks(node):
+        for first, second in itertools.pairwise(block):
+            if not _is_exempt(first) and not _is_exempt(second) and can_swap(first, second, bound[first]):
+                one, other, text = source.locate(first), source.locate(second), source.text
+                swapped = text[other] + text[one.stop : other.start] + text[one]
+                yield _Change("swap", first, slice(one.start, other.stop), [swapped.decode()])
+
+
+def _find_function_changes(function: Function, source: _Source) -> Iterator[_Change]:
+    bound, variables = find_bound_names(function), Variables(function)
+    for node, statement in _walk(function, function):
+        for kind, replacements in (
+            ("expression", _mutate_expression(node)),
+            ("statement", _mutate_statement(node, function)),
+            ("variable", variables.list_substitutes(node, bound[statement])),
+            ("wait", _drop_wait(node)),
+        ):
+            if replacements:
+                yield _Change(kind, statement, source.locate(node), replacements)
+        if isinstance(node, ast.If | ast.IfExp | ast.comprehension):
+            for test in node.ifs if isinstance(node, ast.comprehension) else [node.test]:
+                yield _Change("expression", statement, source.locate(test), _mutate_condition(test))
+        if function.name != "__init__":  # nothing else can see an object before its constructor returns
+            yield from _find_swaps(node, bound, source)
+
+
+def _find_changes(source: _Source) -> Iterator[tuple[str, int, _Change]]:
+    """Yield each site's function, statement index and change."""
+    tree = ast.parse(source.text)
     for name, function in list_functions(tree):
         indexes = {statement: index for index, statement in enumerate(list_statements(function))}
-        for node, statement in _walk(function, function):
-            if replacements := _mutate_expression(node) or _mutate_statement(node, function):
-                yield name, indexes[statement], statement, node, replacements
-            if isinstance(node, ast.If | ast.IfExp | ast.comprehension):
-                for test in node.ifs if isinstance(node, ast.comprehension) else [node.test]:
-                    yield name, indexes[statement], statement, test, _mutate_condition(test)
+        for change in _find_function_changes(function, source):
+            yield name, indexes[change.statement], change
     for statement in tree.body:
         if isinstance(statement, ast.Assign | ast.AnnAssign) and isinstance(statement.value, ast.Tuple | ast.List):
             for row in statement.value.elts:
                 if isinstance(row, ast.Call):
-                    yield TABLE, 0, statement, row, ["*()"]
+                    yield TABLE, 0, _Change("statement", statement, source.locate(row), ["*()"])
 
 
-def find_sites(module: str, source: bytes) -> Iterator[list[Mutant]]:
+def find_sites(module: str, text: bytes) -> Iterator[list[Mutant]]:
     """Yield the mutants of each site in a module."""
-    lines = source.splitlines(keepends=True)
-    offsets = [0]
-    for line in lines:
-        offsets.append(offsets[-1] + len(line))
+    source = _Source(text)
     seen: Counter[str] = Counter()
-    for function, index, statement, node, replacements in _find_changes(ast.parse(source)):
-        start = offsets[node.lineno - 1] + node.col_offset
-        end = offsets[node.end_lineno - 1] + node.end_col_offset
-        site = (module, function, lines[statement.lineno - 1].strip(), source[start:end].split(), replacements[0])
+    for function, index, (kind, statement, span, replacements) in _find_changes(source):
+        site = (module, function, source.lines[statement.lineno - 1].strip(), text[span].split(), replacements[0])
         seen[repr(site)] += 1
         yield [
-            Mutant(digest(site, seen[repr(site)], text), module, function, index, start, end, text)
-            for text in replacements
+            Mutant(
+                digest(site, seen[repr(site)], each), kind, module, function, index, span.start, span.stop, each
+            )
+            for each in replacements
         ]
 
 
-def draw(sites: Iterable[list[Mutant]], seed: int, count: int, excluded: set[str]) -> list[Mutant]:
-    """Choose sites uniformly, and one mutant of each. No site with an `excluded` mutant is chosen.
+def draw(
+    sites: Iterable[list[Mutant]], seed: int, count: int, kinds: Sequence[str], excluded: set[str]
+) -> list[Mutant]:
+    """Choose a site of each kind in turn, and one of its mutants. No site with an `excluded` mutant is chosen.
 
-    Sites are ranked by a hash, so an edit elsewhere in the code hardly changes a seed's draw.
+    The sites of a kind are ranked by a hash, so an edit elsewhere in the code hardly changes a seed's draw.
     """
     allowed = [site for site in sites if excluded.isdisjoint(mutant.id for mutant in site)]
     allowed.sort(key=lambda site: digest(seed, "site", site[0].id))
-    return [min(site, key=lambda mutant: digest(seed, mutant.id)) for site in allowed[:count]]
+    by_kind = ([site for site in allowed if site[0].kind == kind] for kind in KINDS if kind in kinds)
+    in_turn = [site for turn in itertools.zip_longest(*by_kind) for site in turn if site]
+    return [min(site, key=lambda mutant: digest(seed, mutant.id)) for site in in_turn[:count]]

@@ -29,7 +29,8 @@ import psutil
 import pytest
 from hypothesis import Phase, settings
 
-PACKAGES = ("client", "node", "ops", "proto")
+from tests.mutation.areas import PACKAGES
+
 PRELOADED = """BTrees.OOBTree ZODB.DB cryptography.x509 google.protobuf.json_format grpc.aio hypothesis.stateful
     matplotlib.font_manager prometheus_client rich.console rocksdict typer""".split()  # noqa: SIM905
 #: How long collection, and a test without a limit of its own, may take.

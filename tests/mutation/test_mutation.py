@@ -4,12 +4,16 @@ import ast
 import json
 import subprocess
 import sys
+import textwrap
+from collections import Counter
 
-from tests.mutation.areas import AREAS, ROOT
+import pytest
+
+from tests.mutation.areas import ROOT
 from tests.mutation.baseline import PassingTest
-from tests.mutation.campaign import load_reasons
-from tests.mutation.mutants import draw, find_sites
-from tests.mutation.trial import plan_runs
+from tests.mutation.campaign import DrawnMutant, load_reasons, print_report
+from tests.mutation.mutants import KINDS, draw, find_sites
+from tests.mutation.trial import Verdict, plan_runs
 
 MODULE = b'''
 import logging
@@ -108,8 +112,8 @@ def test_ids_survive_edits_of_other_statements():
 
 def test_a_second_draw_takes_other_sites():
     sites = list(find_sites("sample.py", MODULE))
-    first = draw(sites, 1, 3, set())
-    second = draw(sites, 2, len(sites), {mutant.id for mutant in first})
+    first = draw(sites, 1, 3, KINDS, set())
+    second = draw(sites, 2, len(sites), KINDS, {mutant.id for mutant in first})
     assert [sum(mutant in site for mutant in first + second) for site in sites] == [1] * len(sites)
 
 
@@ -118,8 +122,74 @@ def test_runs_keep_to_the_budget():
     assert list(plan_runs(tests)) == [["file::0.5"], ["file::5"], ["file::40"]]
 
 
-def test_areas_name_existing_files_and_each_module_once():
-    modules = [module for area in AREAS for module in area.modules]
-    assert len(modules) == len(set(modules))
-    assert all(area.test_files for area in AREAS)
+def test_a_sweep_gets_its_time_before_cheaper_tests_use_up_the_budget():
+    cheap = [PassingTest(f"test_cheap.py::{number}", 0.5, {}) for number in range(200)]
+    *_, last = plan_runs([*cheap, PassingTest("test_pack_sweep.py::test", 12, {})])
+    assert last[0] == "test_pack_sweep.py::test"
+
+
+def list_mutated(kind, body):
+    """Return each mutant of this kind as a function body. Lines are separated by `|`."""
+    header = "async def run(self, first: int, last: int, name: str):\n"
+    source = (header + textwrap.indent(body.replace("|", "\n"), " ")).encode()
+    mutants = [mutant for site in find_sites("sample.py", source) for mutant in site if mutant.kind == kind]
+    return {mutant.apply(source).decode().removeprefix(f"{header} ").replace("\n ", "|") for mutant in mutants}
+
+
+@pytest.mark.parametrize(
+    ("kind", "body", "expected"),
+    [
+        ("swap", "db.flush()|if first:| wal.shorten()", ["if first:| wal.shorten()|db.flush()"]),
+        ("swap", "with self.lock:| self.tid = 0|self.clear()", ["self.clear()|with self.lock:| self.tid = 0"]),
+        ("swap", "tid = self.tid|self.tid = 0", ["self.tid = 0|tid = self.tid"]),
+        ("swap", "first += 1|self.send(first)", ["self.send(first)|first += 1"]),
+        ("swap", "tid = self.read()|self.send(tid)", []),
+        ("swap", "if first:| tid = 1|self.send(tid)", []),
+        ("swap", "self.tid = 0|self.oids.clear()", []),
+        ("swap", "self.flush()|log.info('flushed')", []),
+        ("swap", "self.flush()|return self.tid", []),
+        ("variable", "self.send(first, name)", ["self.send(last, name)"]),
+        ("variable", "return first < last", []),
+        ("variable", "tid = f()|g(tid)|new_tid = f()", []),
+        ("variable", "tid = f()|if name:| new_tid = f()|g(tid)", []),
+        (
+            "variable",
+            "for tid in f():| g(tid)|g(self.last_tid)",
+            ["for tid in f():| g(self.last_tid)|g(self.last_tid)"],
+        ),
+        ("variable", "tid = self.read()|self.scan()|g(tid)", ["tid = self.read()|self.scan()|g(self.read())"]),
+        ("variable", "tid = self.read()|g(tid)", []),
+        ("wait", "yield from self.mark()", ["yield from ()"]),
+        ("wait", "await self.copy()", ["__import__('asyncio').ensure_future(self.copy())"]),
+        ("wait", "tid = await self.read()", []),
+    ],
+)
+def test_only_plausible_mistakes_are_made(kind, body, expected):
+    assert list_mutated(kind, body) == set(expected)
+
+
+def test_a_draw_has_equal_shares_of_the_chosen_kinds():
+    body = "    await self.send(first + 1, last, first, last)\n    await self.flush()\n" * 5
+    sites = find_sites("sample.py", f"async def run(self, first: int, last: int):\n{body}".encode())
+    drawn = draw(sites, 1, 12, ["swap", "variable", "wait"], set())
+    assert Counter(mutant.kind for mutant in drawn) == {"swap": 4, "variable": 4, "wait": 4}
+
+
+def test_the_report_scores_each_kind_without_its_equivalent_mutants(capsys):
+    equivalent = next(key for key, kind in load_reasons().items() if kind == "equivalent")
+    cases = [
+        ("a", "swap", "killed"),
+        ("b", "swap", "survived"),
+        ("c", "wait", "hung"),
+        (equivalent, "wait", "survived"),
+    ]
+    mutants = [DrawnMutant(key, kind, "log", "sample.py", "run", "") for key, kind, _ in cases]
+    assert not print_report(mutants, {key: Verdict(outcome, "") for key, _, outcome in cases})
+    rows = {line.split()[0]: line for line in capsys.readouterr().out.splitlines() if line}
+    assert rows["swap"].endswith("1 of 2 (50%)")
+    assert rows["wait"].endswith("1 of 1 (100%)")
+    assert rows["total"].endswith("2 of 3 (67%)")
+
+
+def test_reasons_are_named_by_ids():
     assert all(len(key) == 10 for key in load_reasons())

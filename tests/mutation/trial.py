@@ -18,6 +18,8 @@ RUN_END_SECONDS = (1.0, 8.0, 60.0)
 HANG_SECONDS, HANG_FACTOR = 15.0, 5
 #: What a test costs in addition to its own time.
 OVERHEAD_SECONDS = 0.02
+#: Sweeps are slow for their reach, but only they notice most mistakes in the order of steps.
+SWEEP_SUFFIX = "_sweep.py"
 
 
 @dataclass(frozen=True)
@@ -49,9 +51,14 @@ def rank_tests(mutant: Mutant, source: bytes, tests: Iterable[PassingTest]) -> l
 
 
 def plan_runs(ranked: Sequence[PassingTest]) -> Iterator[list[str]]:
-    """Split the tests that fit the budget into runs. A file's tests stay together, since they share fixtures."""
+    """Split the tests that fit the budget into runs. The last run starts with the sweeps.
+
+    A file's tests stay together, since they share fixtures.
+    """
     spent = 0.0
     for end in RUN_END_SECONDS:
+        if end == RUN_END_SECONDS[-1]:
+            ranked = sorted(ranked, key=lambda test: not test.id.partition("::")[0].endswith(SWEEP_SUFFIX))
         files: dict[str, list[str]] = {}
         postponed = []
         for test in ranked:
