@@ -119,5 +119,6 @@ MAX_WARM_OIDS = 8000
 
 #: Maximum number of objects in one reservation.
 MAX_RESERVED_OIDS = 5000
-#: The ticket of a vote without a reservation, which yields to every reservation.
+#: A ticket is a position in the leader's queue of reservations, and a vote waits only for lower tickets. A
+#: transaction without a reservation votes with this highest ticket, so any reservation of its objects comes first.
 LAST_TICKET = 1 << 63

@@ -29,7 +29,10 @@ def bench(
 ) -> None:
     """Measure commits, cold loads and blobs, side by side with ZEO on this machine.
 
-    If PostgreSQL, RelStorage and psycopg2 are installed, RelStorage with a synchronous standby is measured too.
+    Three nodes are compared with one ZEO server, which does not replicate. All share this machine's cores and disk
+    with their clients. If PostgreSQL, RelStorage and psycopg2 are installed, RelStorage is measured too, with
+    history and a synchronous standby.
+
     The data is written to the temporary directory; set TMPDIR to measure another disk.
     """
     try:

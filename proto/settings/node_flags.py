@@ -250,8 +250,9 @@ class NodeConfig:
     )
     separate_job: Sequence[str] = _option(
         Group.UPKEEP, "JOB", (),
-        "A job that runs outside the nodes, so that `status` reports it if it does not work: backup, offload, "
-        "follow, or pack, verify or backup-try with the age at which it is late, such as pack=9d.",
+        "A job that runs outside the nodes, so that `status` reports it if it does not work. Name a continuous "
+        "job (backup, offload, follow), or a periodic job (pack, verify, backup-try) and the time after which it "
+        "is overdue, as in pack=9d.",
     )
     helm_release: str = _option(
         Group.PROGRAMS, "NAMESPACE/NAME", "",

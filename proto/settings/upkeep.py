@@ -65,7 +65,7 @@ def parse_separate_jobs(values: Iterable[str]) -> dict[str, float]:
         jobs[name] = parse_duration(age, "d") if has_age else 0.0
         if not (name in (PACK, VERIFY, BACKUP_TRY) and jobs[name] if has_age else name in CONTINUOUS_JOBS):
             raise ValueError(
-                f"cannot expect the job {value!r}: write one of {', '.join(CONTINUOUS_JOBS)}, or pack, verify or "
-                "backup-try with the age at which it is late, as in pack=9d"
+                f"invalid job {value!r}: name a continuous job ({', '.join(CONTINUOUS_JOBS)}), or a periodic job "
+                "(pack, verify, backup-try) and the time after which it is overdue, as in pack=9d"
             )
     return jobs

@@ -96,8 +96,8 @@ class DirectoryStore:
                 raise
             if not self.purpose.allows_single_writer:
                 raise self.purpose.error(
-                    f"cannot use {self.name} as a {self.purpose.noun}: its file system has no hard links, so a "
-                    "file cannot be created only if it is absent. Use another file system, or a bucket"
+                    f"cannot use {self.name} as a {self.purpose.noun}: its file system has no hard links, which "
+                    "keep two writers from overwriting each other's files. Use another file system, or a bucket"
                 ) from error
             if path.exists():  # without hard links, the check is not atomic against a concurrent writer
                 raise FileExistsError from None

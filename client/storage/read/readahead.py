@@ -475,7 +475,10 @@ class ReadAhead:
         self.expected.update(dict.fromkeys(batch.requested, batch))
 
     def _track(self, batch: _Batch) -> _Batch:
-        """Start tracking a batch, and stop tracking the oldest batches."""
+        """Add a batch to those whose use is tracked, and return it.
+
+        To bound the memory, older batches first lose the ability to continue their scan, and are then forgotten.
+        """
         batches = self._batches
         batches.append(batch)
         if len(batches) > _MAX_ACTIVE_BATCHES:
