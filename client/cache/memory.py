@@ -177,13 +177,13 @@ class RecordCache:
         Clears the cache, and rejects late responses that refer to rolled-back serials.
         """
         with self._lock:
+            self._remove_all()  # under the same lock, or a save could record the old revisions as current at `tid`
             self._rolled_back = (
                 min(tid, self._rolled_back[0]),
                 max(self._invalidated_through, self._rolled_back[1]),
             )
             self._recent_changes.clear()
             self._invalidated_through = self._tracked_after = self._resumed_at = tid
-        self.clear()  # clear last, so that a concurrent `store` is either rejected or cleared
 
     def invalidate(self, tid: bytes, oids: Iterable[bytes]) -> None:
         """Record that transaction `tid` changed `oids`.
@@ -362,14 +362,17 @@ class RecordCache:
     def clear(self) -> None:
         """Remove all cached revisions, but keep the record of recent changes."""
         with self._lock:
-            self._entries.clear()
-            self._prefetched.clear()
-            self._small.clear()
-            self._main.clear()
-            self._ghosts.clear()
-            self._outdated.clear()
-            self._prefetched_bytes = self._small_bytes = self._bytes = self._count = 0
-            self._dirty = None
+            self._remove_all()
+
+    def _remove_all(self) -> None:
+        self._entries.clear()
+        self._prefetched.clear()
+        self._small.clear()
+        self._main.clear()
+        self._ghosts.clear()
+        self._outdated.clear()
+        self._prefetched_bytes = self._small_bytes = self._bytes = self._count = 0
+        self._dirty = None
 
     def _evict(self) -> None:
         """Evict the entry at the head of one queue, or requeue the entry if it has been used."""
