@@ -9,15 +9,11 @@ from __future__ import annotations
 
 import io
 import itertools
-import linecache
 import pickle
-import sys
 import threading
 import time
-from collections import Counter
 from concurrent.futures import Future, wait
 from contextlib import ExitStack, contextmanager, suppress
-from typing import NamedTuple
 
 import transaction
 from persistent.mapping import PersistentMapping
@@ -25,78 +21,9 @@ from raftstorage.client.objects.database import Database
 from raftstorage.proto.tids import Z64, next_tid
 from ZODB.POSException import ConflictError
 
+from tests.support.client_lines import HANG_SECONDS, SWITCH_SECONDS, Breakpoint, Interrupt, start_thread
+
 NAMES = "abc"
-#: A step that takes longer than this counts as a hang.
-HANG_SECONDS = 60.0
-#: How long a paused thread lets the other thread run, which may be blocked by a lock of the paused thread.
-#: The value changes which schedules are explored, but not whether a schedule passes.
-SWITCH_SECONDS = 0.02
-
-
-class Interrupt(BaseException):
-    """Stands for KeyboardInterrupt, or the exception of a request's time limit."""
-
-
-class Point(NamedTuple):
-    """The `visit`-th execution of a line during a transaction."""
-
-    module: str
-    function: str
-    line: int
-    visit: int
-
-
-class Tracer:
-    """Records the client's lines that the calling thread executes, and calls `action` before the line `target`."""
-
-    def __init__(self, target=None, action=None):
-        self.points = []
-        self._target, self._action = target, action
-        self._visits = Counter()
-        self.has_fired = False
-
-    @contextmanager
-    def tracing(self, enabled=True):
-        previous = sys.gettrace()
-        sys.settrace(self._trace if enabled and not self.has_fired else None)
-        try:
-            yield
-        finally:
-            sys.settrace(previous)
-
-    def _trace(self, frame, event, _):
-        module = frame.f_globals.get("__name__", "")
-        if self.has_fired or not module.startswith("raftstorage.client"):
-            return None
-        if event == "line" and _can_interrupt(frame):
-            location = module.removeprefix("raftstorage.client."), frame.f_code.co_qualname, frame.f_lineno
-            self._visits[location] += 1
-            point = Point(*location, self._visits[location])
-            self.points.append(point)
-            if point == self._target:
-                self.has_fired = True
-                self._action()
-        return self._trace
-
-
-def _can_interrupt(frame):
-    """CPython runs no signal handler where a `with` block is left, or where a `try` or `finally` block begins."""
-    above, text = (linecache.getline(frame.f_code.co_filename, frame.f_lineno - up).lstrip() for up in (1, 0))
-    return not (text.startswith(("with ", "try:")) or above.startswith("finally:"))
-
-
-def start_thread(function):
-    """Run `function` in a daemon thread, so that a hang fails the test instead of blocking the process's exit."""
-    future = Future()
-
-    def run():
-        try:
-            future.set_result(function())
-        except BaseException as error:
-            future.set_exception(error)
-
-    threading.Thread(target=run, daemon=True).start()
-    return future
 
 
 @contextmanager
@@ -152,10 +79,10 @@ class Model:
     def list_points(self):
         """The lines of an undisturbed transaction, once the caches are filled and the streams are open."""
         for _ in range(4):
-            tracer = Tracer()
+            tracer = Breakpoint()
             self._run(tracer)
             self._check()
-        return tracer.points
+        return [point for point in tracer.points if point.can_raise]
 
     def interrupt_at(self, point):
         """Raise an exception at `point`. Return whether the transaction reached it."""
@@ -163,11 +90,11 @@ class Model:
         def interrupt():
             raise Interrupt
 
-        tracer = Tracer(point, interrupt)
+        tracer = Breakpoint(point, interrupt)
         with suppress(Interrupt):
             self._run(tracer)
         start_thread(self._check).result(HANG_SECONDS)
-        return tracer.has_fired
+        return tracer.is_done
 
     def switch_at(self, point):
         """Let another thread begin, read and commit at `point`. Return whether the transaction reached it."""
@@ -192,7 +119,7 @@ class Model:
 
         def run():
             try:
-                self._run(Tracer(point, switch))
+                self._run(Breakpoint(point, switch))
             finally:
                 resumed.set()
 
