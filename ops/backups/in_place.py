@@ -99,10 +99,15 @@ def _check_targets(targets: Sequence[Cluster]) -> None:
             f"cannot restore {len(targets)} databases in place: one transaction can change at most "
             f"{MAX_JOINT_PARTICIPANTS}. Restore only the databases that belong together"
         )
-    if len({each.host_id for each in targets}) > 1 or len({each.cluster_id for each in targets}) < len(targets):
-        raise BackupError("cannot restore in place: a database is given twice, or is in another cluster")
-    for target in targets:
+    for position, target in enumerate(targets):
         refusal = f"cannot restore {target.location} in place"
+        if target.host_id != targets[0].host_id:
+            raise BackupError(
+                f"{refusal}: it is in another cluster than {targets[0].location}, and one transaction cannot "
+                "change both. Restore each cluster's databases with a separate command"
+            )
+        if any(each.cluster_id == target.cluster_id for each in targets[:position]):
+            raise BackupError(f"{refusal}: that database is given twice. Remove the repetition from --with")
         if not target.supports_level(IN_PLACE_LEVEL):
             raise BackupError(f"{refusal}: a node of the cluster is too old. Upgrade all nodes")
         if not target.site.accepts_writes:

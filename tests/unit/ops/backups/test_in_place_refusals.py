@@ -1,6 +1,7 @@
 """An in-place restore that cannot finish leaves the database as it is."""
 
 import os
+import re
 from contextlib import nullcontext
 from dataclasses import replace
 from unittest.mock import Mock
@@ -58,7 +59,7 @@ def assert_refused(db, pairs, message):
 
 def test_unusable_targets_and_points_are_refused(db, source, target, monkeypatch):
     pairs = [(source, target)]
-    assert_refused(db, pairs * 2, "given twice")
+    assert_refused(db, pairs * 2, f"{re.escape(target.location)} in place: .* given twice. Remove")
     assert_refused(db, pairs * (MAX_JOINT_PARTICIPANTS + 1), "can change at most")
     assert_refused(db, [(source._replace(point=Z64), target)], "no data at that time")
     for ancestry in (Ancestry.UNKNOWN, Ancestry.ASSUMED):
@@ -66,6 +67,12 @@ def test_unusable_targets_and_points_are_refused(db, source, target, monkeypatch
         assert_refused(db, pairs, "nothing proves")
     monkeypatch.setattr(target, "supports_level", Mock(return_value=False))
     assert_refused(db, pairs, "too old")
+
+
+def test_a_database_of_another_cluster_is_named_in_the_refusal(db, source, target, tmp_path, open_storage):
+    other = open_storage(f"embedded:{tmp_path}/other").cluster
+    message = f"{other.location} in place: it is in another cluster than {target.location}"
+    assert_refused(db, [(source, target), (source, other)], f"{re.escape(message)}.* separate command")
 
 
 def test_a_fenced_site_is_not_restored(db, db_address, source, target):
