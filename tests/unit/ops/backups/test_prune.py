@@ -171,6 +171,18 @@ def test_a_missing_blob_stops_the_prune_only_if_a_retained_point_needs_it(site):
     assert verify(site.archive()) == []
 
 
+@pytest.mark.parametrize("size_change", [-1, 1], ids=["truncated", "extended"])
+@pytest.mark.parametrize("number", [-1, -2], ids=["latest", "earlier"])
+def test_a_retained_blob_of_the_wrong_size_stops_the_prune(site, number, size_change):
+    """The prune does not read the blobs of the segments that it keeps, so only the size shows the damage."""
+    blob = sorted(site.directory.glob("blobs/*/*"), key=lambda path: path.stat().st_mtime)[number]
+    os.truncate(blob, blob.stat().st_size + size_change)
+    before = site.files()
+    with pytest.raises(BackupError, match=f"{blob.name} is missing or truncated.*No point in time was dropped"):
+        site.prune(Retention(days=3))
+    assert site.files() == before
+
+
 @pytest.mark.parametrize("was_pruned", [False, True])
 def test_a_changed_byte_in_a_blob_stops_the_prune_until_a_run_has_repaired_it(site, was_pruned):
     if was_pruned:
