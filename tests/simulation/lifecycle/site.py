@@ -33,7 +33,7 @@ from tests.simulation.world import Violation, World
 TIMEOUT_SECONDS = 5.0
 
 
-class _NoChecker:
+class NoChecker:
     """A mock of the checker of Raft's invariants, which have their own simulator."""
 
     def on_fatal_error(self, node: SimNode, error: BaseException) -> None:
@@ -68,7 +68,7 @@ class Site:
         self._world = SiteWorld(world, self.address)
         self._directory = directory / f"site{number}"
         self.network = self.link = Network(self._world)
-        self.node = _Node(1, self.address, self._world, self.network, {1: self.address}, _NoChecker())  # type: ignore[arg-type]
+        self.node = _Node(1, self.address, self._world, self.network, {1: self.address}, NoChecker())  # type: ignore[arg-type]
         self.node.belong_to(f"{number:02x}" * 16)
         self.node.pack_wait_seconds, self.node.segment_bytes = pack_wait_seconds, 16 << 10
         self.node.blob_store = BucketClient(Bucket(self._world), self.address, lambda seconds: None)
