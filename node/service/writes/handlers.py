@@ -53,6 +53,8 @@ from raftstorage.proto.util.files import Spool
 
 #: Number of empty entries that an idle leader proposes per tick to clean up orphaned fragments.
 CLEANUP_ENTRIES_PER_TICK = 8
+#: A fragment that neither continues nor starts a sequence. Its only effect is to abort the open sequence.
+ABORT_SEQUENCE_COMMAND = pb.Command(fragment=pb.FragmentCommand(number=1)).SerializeToString()
 
 #: How long a request waits for a new leader to become ready.
 DEFER_TIMEOUT_SECONDS = 1.0
@@ -364,9 +366,18 @@ class WriteHandlers:
 
     @property
     def needs_tick(self) -> bool:
-        """Whether parts can time out, or orphaned fragments have to be removed."""
-        driver = self._driver
-        return not self._assembler.is_idle or (driver.is_ready_leader and driver.engine.fragments.has_orphans)
+        """Whether parts can time out, or the fragments of a failed transaction have to be removed."""
+        return not self._assembler.is_idle or (self._driver.is_ready_leader and self._has_failed_fragments)
+
+    @property
+    def _has_failed_fragments(self) -> bool:
+        return self._driver.engine.fragments.has_orphans or self._is_sequence_abandoned
+
+    @property
+    def _is_sequence_abandoned(self) -> bool:
+        """Whether a fragment sequence is open, although this leader will propose no more of its entries."""
+        is_open = self._driver.engine.fragments.open_sequence is not None
+        return is_open and not self._coordinator.fragment_writer.queue
 
     def tick(self, now: float) -> None:
         self._assembler.tick(now)
@@ -377,15 +388,17 @@ class WriteHandlers:
         self.schedule_work()
 
     def _clean_orphaned_fragments(self) -> None:
-        """Propose empty entries to clean up the fragments of a large transaction whose leader failed.
+        """Propose entries that clean up the fragments of a large transaction that has failed.
 
-        Without later writes, the orphaned fragments would stay forever.
+        Without later writes, the fragments would stay forever, even if they have filled the disk.
         """
-        driver = self._driver
         has_backlog = self._admission.database_backlog.items > 0
-        if driver.engine.fragments.has_orphans and not has_backlog and self._level() >= INTERLEAVED_LEVEL:
+        if self._has_failed_fragments and not has_backlog and self._level() >= INTERLEAVED_LEVEL:
+            commands = (
+                [ABORT_SEQUENCE_COMMAND] if self._is_sequence_abandoned else [b""] * CLEANUP_ENTRIES_PER_TICK
+            )
             with suppress(NotLeader):
-                driver.propose_many([b""] * CLEANUP_ENTRIES_PER_TICK)
+                self._driver.propose_many(commands)
 
     def on_applied(self, entries: Sequence[tuple[Entry, ApplyResult]]) -> None:
         if self.uploads.proposed or self.uploads.expiry_index:
