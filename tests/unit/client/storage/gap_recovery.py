@@ -10,6 +10,8 @@ import itertools
 import threading
 from concurrent.futures import wait
 from contextlib import ExitStack, closing, suppress
+from contextvars import ContextVar
+from functools import partial
 from unittest import mock
 
 import transaction
@@ -37,6 +39,19 @@ class IdleThread(threading.Thread):
         pass
 
 
+class PreemptedStorage(ClientStorage):
+    """Lets a thread act as if it had been preempted since the storage told it of `earlier_tid`."""
+
+    earlier_tid = ContextVar("earlier_tid", default=None)
+
+    def sync(self, force=True):
+        if self.earlier_tid.get() is None:
+            super().sync(force)
+
+    def lastTransaction(self):
+        return self.earlier_tid.get() or super().lastTransaction()
+
+
 class Client:
     """A database on a real `ClientStorage`. No new snapshot may be older than `floor`."""
 
@@ -45,7 +60,7 @@ class Client:
             mock.patch("raftstorage.client.cluster.cluster.dial", cluster.dial),
             mock.patch.object(threading, "Thread", IdleThread),
         ):
-            self.storage = ClientStorage(
+            self.storage = PreemptedStorage(
                 ADDRESSES.values(), read_ahead=0, cache_path=cache_path, registry=CollectorRegistry()
             )
         self.cluster, self.db, self.floor = cluster, open_database(self.storage), cluster.last
@@ -75,6 +90,13 @@ class Reader:
     def begin(self):
         self._floor, self._reads = self._client.floor, []
         self._manager.begin()
+
+    def resume_begin(self, tid):
+        """Take the snapshot of a transaction that began when `tid` was the last tid, and read."""
+        self._floor, self._reads = tid, []
+        PreemptedStorage.earlier_tid.set(tid)
+        self._manager.begin()
+        self.reload()
 
     def read(self):
         """Read all objects. The transaction's reads must all be of one state, at or after the client's floor."""
@@ -133,7 +155,8 @@ class Recovery(ExitStack):
         self._cluster = cluster = ModelCluster(OIDS, has_proof=has_proof)
         self._client = self.enter_context(closing(Client(cluster, open_database)))
         self.cache = self._client.storage.cache
-        self._readers = self._traced, self._old, self._writer, _idle = [Reader(self._client) for _ in range(4)]
+        self._readers = [Reader(self._client) for _ in range(5)]
+        self._traced, self._old, self._preempted, self._writer, _idle = self._readers
         self._snapshots = [cluster.last]  # the tids as of which a load may be in flight
         self._threads = []
         self._after_failure = ()
@@ -192,7 +215,8 @@ class Recovery(ExitStack):
             match event:
                 case Event.COMMIT:
                     self._cluster.commit([A, B])
-                    self._switch_to(self.store_late_answers, self._old.reload, self._writer.write)
+                    resume_begin = partial(self._preempted.resume_begin, self._snapshots[-1])
+                    self._switch_to(self.store_late_answers, self._old.reload, resume_begin, self._writer.write)
                 case Event.FAILURE:
                     self._after_failure = events[position + 1 :]
                     self.injected.append(event)
