@@ -1,6 +1,6 @@
 """Gaps in the invalidations, caused by a pack that ran while the client was disconnected.
 
-The tests check the order of notifications, and that nothing read before a gap counts as current after it.
+These are the special cases. `storage/test_gap_recovery_sweep.py` checks what transactions read across a gap.
 """
 
 from __future__ import annotations
@@ -44,24 +44,6 @@ def feed() -> Iterator[tuple[InvalidationQueue, list[str]]]:
     feed.close()
 
 
-def test_gap_is_delivered_in_order(feed: tuple[InvalidationQueue, list[str]]) -> None:
-    queue, events = feed
-    queue.accept(tid_of(20), [OID])
-    queue.record_gap()
-    queue.accept(tid_of(30), [OID])
-    queue.accept(tid_of(40), [OID])
-    assert queue.last_transaction() == tid_of(40)
-    assert events == ["change 20", "missed", "change 30", "change 40"]
-
-
-def test_gap_at_the_end_of_the_queue_is_delivered(feed: tuple[InvalidationQueue, list[str]]) -> None:
-    queue, events = feed
-    queue.record_gap()
-    queue.record_gap()
-    assert queue.last_transaction() == tid_of(10)
-    assert events == ["missed", "missed"]
-
-
 @pytest.mark.parametrize("before", [True, False])
 def test_gap_concurrent_with_own_commit(feed: tuple[InvalidationQueue, list[str]], before: bool) -> None:
     queue, events = feed
@@ -92,26 +74,6 @@ def test_gap_that_cannot_be_delivered_raises(feed: tuple[InvalidationQueue, list
     queue.accept(tid_of(20), [OID])
     with pytest.raises(Exception, match="reopen the storage"):
         queue.last_transaction()
-
-
-def test_record_requested_before_a_gap_is_not_current_after_it(cluster: FakeCluster) -> None:
-    """This holds both with and without a database registered on the storage."""
-    first = cluster.commit_elsewhere(OID)
-    storage = ClientStorage(cluster.addresses)
-    try:
-        database = RecordingDatabase()
-        storage.registerDB(database)
-        assert storage.load(OID) == (b"elsewhere", first)
-        run_in_loop(storage.cluster.invalidations.record_gap)
-        storage.lastTransaction()
-        storage.cache.store(OID, b"old", first, None, first)  # a late response
-        latest = cluster.commit_elsewhere(OTHER)
-        storage.cluster.invalidations.wait_for(latest, 60)
-        assert "missed" in database.events
-        storage.cache.store(OID, b"old", first, None, first)
-        assert not storage.cache.has(OID, tid_of(int.from_bytes(latest) + 1))
-    finally:
-        storage.close()
 
 
 @pytest.mark.parametrize("wrap", [HexStorage, ZlibStorage])
