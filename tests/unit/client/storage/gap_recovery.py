@@ -167,7 +167,7 @@ class Recovery(ExitStack):
         cluster.disconnect()
         cluster.commit([A], [DELETED_FIRST])  # the pack removes this transaction
         cluster.commit([B])
-        cluster.commit([A], [DELETED_LATER])  # and this one
+        cluster.commit([A], [DELETED_LATER])  # the pack removes this transaction too
         cluster.commit([A])
         cluster.pack()
         cluster.commit([B])

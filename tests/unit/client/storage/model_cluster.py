@@ -151,7 +151,7 @@ class ModelCluster:
 
     @on_loop
     def cut_streams(self):
-        """End all sessions. The client reconnects at once if it can."""
+        """End all sessions. The client reconnects immediately if it can."""
         self._votes.clear()
         while self._streams:
             self._streams.pop().cancel()

@@ -69,7 +69,7 @@ def run_plan(recovery, plan, where, point):
 def test_an_interruption_at_any_line_breaks_no_snapshot(start_recovery, tmp_path, request):
     first, second = find_steps(start_recovery), set(find_steps(start_recovery))
     steps = [step for step in first if step in second]
-    plans = list_plans([f"{where}, {point.module.rpartition('.')[0]}" for where, point in steps])
+    plans = list_plans([f"{where}, {point.module.partition('.')[0]}" for where, point in steps])
     plans = sample_plans([plan for plan in plans if is_possible(plan, *steps[plan.step])], request.config)
     reached = 0
     for number, plan in enumerate(plans):
