@@ -97,8 +97,9 @@ class _SharedServer:
         if self._server is None or self._thread is None:
             return
         # Wake the server's thread, and free the port even if a child that bypassed the fork hooks has the socket.
-        with suppress(OSError):  # on macOS this fails for a listening socket
-            self._server.socket.shutdown(socket.SHUT_RDWR)
+        if not self._is_inherited:  # otherwise the parent may be listening on the same socket
+            with suppress(OSError):  # on macOS this fails for a listening socket
+                self._server.socket.shutdown(socket.SHUT_RDWR)
         self._server.shutdown()
         self._server.server_close()
         self._thread.join()

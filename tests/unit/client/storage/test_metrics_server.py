@@ -234,3 +234,36 @@ os._exit(socket.socket().connect_ex(split_address(sys.argv[2])) == 0)
 def test_a_child_does_not_take_over_the_port_for_its_parent(cluster, address, step):
     command = [sys.executable, "-c", FORK_WHILE_RETRYING, cluster.addresses, address, step]
     subprocess.run(command, check=True, timeout=120)
+
+
+FORK_AFTER_BINDING = """
+from gevent import monkey; monkey.patch_all()
+import gevent, gevent.event, os, socket, sys
+from raftstorage.client import ClientStorage
+from raftstorage.client.storage import metrics_server
+from raftstorage.proto.addresses import split_address
+
+start, bound, forked = metrics_server.start_http_server, gevent.event.AsyncResult(), gevent.event.Event()
+
+def start_slowly(*arguments):  # starting the server's thread yields to other greenlets
+    started = start(*arguments)
+    bound.set(gevent.getcurrent())
+    forked.wait()
+    return started
+
+metrics_server.start_http_server, metrics_server.BIND_RETRY_SECONDS = start_slowly, 0.01
+with socket.create_server(address := split_address(sys.argv[2])):
+    storage = ClientStorage(sys.argv[1], metrics_address=sys.argv[2])
+retries = bound.get()
+child = os.fork()
+forked.set()
+retries.join()
+if not child:
+    os._exit(0)
+os.waitpid(child, 0)
+os._exit(socket.socket().connect_ex(address))
+"""
+
+
+def test_a_child_does_not_stop_the_server_that_its_parent_has_just_bound(cluster, address):
+    subprocess.run([sys.executable, "-c", FORK_AFTER_BINDING, cluster.addresses, address], check=True, timeout=120)
