@@ -63,8 +63,8 @@ def main(
     """Cut the power of real file systems in image files, and check that nothing acknowledged is lost.
 
     A cut freezes the processes, shuts their file systems down without flushing the journals, kills the processes,
-    and mounts the images again. `--cuts 0` only summarizes the results. The exit status is 1 after a loss or a
-    failure, and 2 if the run has not proven every cut.
+    and mounts the images again. `--cuts 0` only summarizes the results. The exit status is 1 after a loss, a
+    failure or a timeout, and 2 if the run has not proven every cut.
     """
     names, file_systems = parse_names(kinds, KINDS), parse_names(fs, MKFS_OPTIONS)
     if reason := find_skip_reason(file_systems):

@@ -1,4 +1,4 @@
-"""Runs the control and the planned cuts. `__main__.py` starts this module as PID 1 of new namespaces."""
+"""Runs the controls and the planned cuts. `__main__.py` starts this module as PID 1 of new namespaces."""
 
 import json
 import os
@@ -27,8 +27,10 @@ from tests.e2e.power.rig import Failure, Rig, Timeout, VoidCut
 
 OUTCOMES = {Loss: "lost", Failure: "failed", Timeout: "timeout", VoidCut: "void"}
 EXIT_FAULT, EXIT_UNPROVEN = 1, 2
-#: A cut without a conclusive outcome is tried this often in one run, and so is the control.
+#: A cut without a conclusive outcome is tried this often in one run, and so is a control.
 MAX_ATTEMPTS = 3
+#: Cuts of nodes with a planted fault, and the outcome that each must have.
+CONTROLS = {node_cuts.unsynced_log: "lost", node_cuts.hung_node: "timeout"}
 #: A run ends after this many series whose disks it has kept for inspection.
 MAX_KEPT_SERIES = 10
 
@@ -56,14 +58,15 @@ def run_series(run, cuts, seed, directory):
                 return
 
 
-def can_detect_loss(file_system, seed, work):
-    """Return whether a log without syncs is reported as lost commits."""
+def can_detect_fault(control, file_system, seed, work):
+    """Return whether a control has its expected outcome, and whether that outcome would fail the campaign."""
     for attempt in range(MAX_ATTEMPTS):
-        (result,) = run_series(node_cuts.control, [Cut("control", file_system, attempt)], seed, work / "control")
+        cut = Cut(control.__name__, file_system, attempt)
+        (result,) = run_series(control, [cut], seed, work / "control")
         shutil.rmtree(work / "control")
-        print(f"control on {file_system}, which must lose commits: {result.get('problem', 'held')}", flush=True)
-        if result["outcome"] == "lost":
-            return True
+        print("control, which must not hold:", *cut, result["outcome"], result.get("problem", ""), flush=True)
+        if result["outcome"] == CONTROLS[control]:
+            return result["outcome"] in FAULTS
     return False
 
 
@@ -92,8 +95,8 @@ def main(work, results, count, seed, kinds, file_systems):
     planned = plan_cuts(count, kinds, file_systems)
     done = find_outcomes(read_results(results), seed)
     if remaining := [cut for cut in planned if cut not in done]:
-        if not all(can_detect_loss(each, seed, work) for each in file_systems):
-            print("the control has lost no commit, so cuts on this machine would prove nothing")
+        if not all(can_detect_fault(control, each, seed, work) for each in file_systems for control in CONTROLS):
+            print("the fault of a control went unnoticed, so cuts on this machine would prove nothing")
             return EXIT_UNPROVEN
         run_cuts(remaining, seed, results, work)
     print(format_summary(read_results(results)))

@@ -11,6 +11,7 @@ from tests.e2e.power.cluster import NODES
 
 #: A writer that only keeps the nodes busy pauses this long after each commit, to save CPU time.
 WRITER_PAUSE_SECONDS = 0.1
+CONTROL_TIMEOUT_SECONDS = 3
 
 
 def _cut_writer(rig, workload, commits, max_delay):
@@ -35,8 +36,8 @@ def large(rig):
     return _cut_writer(rig, "large", 1, 0.4)
 
 
-def control(rig):
-    """Cut after commits that the log has not synced. The check must report them as lost."""
+def unsynced_log(rig):
+    """A control: cut after commits that the log has not synced. The check must report them as lost."""
     trigger = rig.home / "stop-syncing"
     rig.cluster.program = [unsynced_node.__name__, trigger]
     rig.start_nodes()
@@ -45,6 +46,19 @@ def control(rig):
     rig.write("small", 10)
     rig.cut()
     trigger.unlink()
+    rig.recover()
+    yield
+
+
+def hung_node(rig):
+    """A control: one node hangs when it starts after a cut. That must be a fault, although a majority works."""
+    rig.start_nodes()
+    rig.cut()
+    *working, hung = NODES
+    rig.start_nodes(working)
+    rig.cluster.spawn([hung])
+    rig.cluster.pause(hung)
+    rig.timeout_seconds = CONTROL_TIMEOUT_SECONDS
     rig.recover()
     yield
 

@@ -6,7 +6,7 @@ from collections import Counter
 from tests.e2e.power.plan import Cut
 
 #: The outcomes that show a fault, and those that show nothing. A resumed run repeats only the latter.
-FAULTS, INCONCLUSIVE = ("lost", "failed"), ("timeout", "void")
+FAULTS, INCONCLUSIVE = ("lost", "failed", "timeout"), ("void",)
 COLUMNS = ("held", "interrupted", *FAULTS, *INCONCLUSIVE)
 
 

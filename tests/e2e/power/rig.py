@@ -29,7 +29,7 @@ class Failure(Exception):
 
 
 class Timeout(Exception):
-    """Something did not happen in time. That shows no loss, because the machine may be overloaded."""
+    """A node, a client or a command hangs. That is a fault: a repetition on new disks would hide it."""
 
 
 class VoidCut(Exception):
@@ -48,6 +48,7 @@ class Rig(ExitStack):
         number: The number of the current cut among those of its kind. It selects the variant.
         random: The generator for the current cut.
         notes: What the results record about the current cut.
+        timeout_seconds: How long a wait may last.
     """
 
     def __init__(self, home, file_system):
@@ -57,13 +58,14 @@ class Rig(ExitStack):
         self.home, self.ledger = home, home / "ledger"
         self.ledger.touch()
         self._file_system, self._disks, self._serials = file_system, {}, itertools.count()
-        self._writers = []
+        self._writers, self.timeout_seconds = [], TIMEOUT_SECONDS
         self.begin_round(0, "")
 
     def begin_round(self, number, seed):
         self.number, self.random, self.notes = number, random.Random(seed), {}
 
     def __exit__(self, *error):
+        self.timeout_seconds = TIMEOUT_SECONDS
         self.kill_all()
         return super().__exit__(*error)
 
@@ -111,7 +113,7 @@ class Rig(ExitStack):
 
     def read_status(self, i):
         try:
-            return self.cluster.status(i, TIMEOUT_SECONDS)
+            return self.cluster.status(i, self.timeout_seconds)
         except ClusterError as error:
             raise Timeout(str(error)) from error
 
@@ -119,7 +121,7 @@ class Rig(ExitStack):
 
     def wait(self, what, condition, interval=POLL_SECONDS):
         """Return the first true value of `condition()`. Raises Failure if a node or a writer ends meanwhile."""
-        deadline = time.monotonic() + TIMEOUT_SECONDS
+        deadline = time.monotonic() + self.timeout_seconds
         while not (value := condition()):
             for i, node in self._nodes.items():
                 if node.poll() is not None:
@@ -128,7 +130,7 @@ class Rig(ExitStack):
                 if writer.poll() is not None:
                     raise _describe_exit(writer, writer.log)
             if time.monotonic() > deadline:
-                raise Timeout(f"waited {TIMEOUT_SECONDS} s for {what}")
+                raise Timeout(f"waited {self.timeout_seconds} s for {what}")
             time.sleep(interval)
         return value
 

@@ -67,6 +67,6 @@ def test_only_conclusive_cuts_are_finished_and_only_running_commands_count_as_in
         result = {"seed": 1, "kind": "pack", "file_system": "xfs", "number": number, "outcome": outcome}
         append_result(path, result | {"interrupted": interrupted, "cpu_seconds": number, "wall_seconds": 3})
     results = read_results(path)
-    assert find_outcomes(results, 1) == {Cut("pack", "xfs", number): rows[number][0] for number in range(3)}
+    assert find_outcomes(results, 1) == {Cut("pack", "xfs", number): rows[number][0] for number in range(4)}
     assert find_outcomes(results, 2) == {}
     assert " ".join(format_summary(results).splitlines()[1].split()) == "pack xfs 2 1 1 0 1 1 2.0 3.0"
