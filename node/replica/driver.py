@@ -47,6 +47,7 @@ from raftstorage.node.replica.state import DriverView, Observer, Transport
 from raftstorage.node.replica.waiters import LeadershipLost, ReadWaiters, RoleWaiters, wait_with_timeout
 from raftstorage.proto import EPOCHS_LEVEL
 from raftstorage.proto.storage_pb2 import Command
+from raftstorage.proto.util.futures import wait_shielded
 
 __all__ = ["Driver", "LeadershipLost"]
 
@@ -311,7 +312,13 @@ class Driver(DriverView):
         self._schedule_pump()
 
     async def flush(self) -> None:
-        """Wait until everything applied before this call is on disk. A failure terminates the process."""
+        """Wait until everything applied before this call is on disk. A failure terminates the process.
+
+        The flush outlives a cancelled caller, because its thread does. Otherwise its failure would go unnoticed.
+        """
+        await wait_shielded(asyncio.create_task(self._flush_databases()))
+
+    async def _flush_databases(self) -> None:
         async with self._flush_lock:
             try:
                 await self.in_thread(self.databases.flush)

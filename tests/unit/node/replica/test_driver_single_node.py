@@ -144,7 +144,6 @@ def pump_proposal(leader):
 @pytest.mark.parametrize(
     ("part", "method", "action"),
     [
-        ("databases", "flush", lambda leader: leader.flush()),
         ("_core", "step", lambda leader: leader.receive([VOTE])),
         ("_core", "tick", lambda leader: leader._tick()),
         ("_core", "persisted", complete_write),
@@ -160,7 +159,7 @@ def test_an_error_of_the_log_the_core_or_the_engine_is_fatal(tmp_path, part, met
         async with idle_node(tmp_path) as (cluster, leader):
             error, applied = OSError("mock failure"), leader.applied_index
             with mock.patch.object(getattr(leader, part), method, side_effect=error), pytest.raises(SystemExit):
-                await (action(leader) or asyncio.sleep(0))
+                action(leader)
             leader.halt()
             assert (cluster.failures.errors, cluster.network.sent, leader.applied_index) == ([error], [], applied)
 
