@@ -4,18 +4,28 @@ import json
 import sys
 import tempfile
 import time
-from contextlib import closing, suppress
+from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 from unittest import mock
 
 import ZODB
 from raftstorage.client import BackupStorage, ClientStorage, CommitOutcomeUnknown
 from raftstorage.client.cluster.calls.filling import read_fill_state
+from raftstorage.node.engine.store.rocksdb import RocksStore
 from transaction.interfaces import TransientError
 from ZODB.FileStorage import FileStorage
 from ZODB.utils import z64
 
-from tests.e2e.power.oracle import Loss, check_commits, commit_next, read_ledger
+from tests.e2e.power import stepper
+from tests.e2e.power.oracle import (
+    Loss,
+    check_commits,
+    check_joint_commits,
+    check_reversal,
+    commit_next,
+    overwrite_contents,
+    read_ledger,
+)
 
 #: The exit status of a client that has found a loss. Its last line of output describes the loss.
 EXIT_LOSS = 77
@@ -33,15 +43,38 @@ def open_storage(location, **options):
     return ClientStorage(location, wait_timeout=TIMEOUT_SECONDS, **options)
 
 
-def write(location, ledger, workload, count=None, pause=0.0, **options):
-    """Make `count` commits, or commit until killed, and record each acknowledgement."""
-    with closing(ZODB.DB(open_storage(location, **options))) as db, Path(ledger).open("a", buffering=1) as file:
-        connection, done = db.open(), 0
+@contextmanager
+def _connect(locations, **options):
+    with ExitStack() as stack:
+        yield [stack.enter_context(closing(ZODB.DB(open_storage(each, **options)))).open() for each in locations]
+
+
+def write(location, ledger, workload, count=None, pause=0.0, partners=(), **options):
+    """Make `count` commits, or commit until killed, and record each acknowledgement.
+
+    Each commit also changes the databases in `partners`.
+    """
+    with _connect([location, *partners], **options) as connections, Path(ledger).open("a", buffering=1) as file:
+        done = 0
         while done != count:
             with suppress(TransientError, CommitOutcomeUnknown):
-                file.write(commit_next(connection, workload).format_line())
+                file.write(commit_next(connections, workload).format_line())
                 done += 1
             time.sleep(pause)
+
+
+def write_and_close(location, ledger, workload, step="", occurrence=0, delay=0.0):
+    """Commit to an embedded database, and log the steps of its node's shutdown. See `stepper.py`."""
+    with closing(open_storage(location)):
+        write(location, ledger, workload, count=3)
+        stepper.watch_steps(step, occurrence, delay, [(RocksStore, "flush"), (RocksStore, "close")])
+    print(stepper.FINISHED, file=sys.stderr)
+
+
+def overwrite(location, ledger):
+    """Destroy the contents of all commits, and print the tid of that change."""
+    with _connect([location]) as (connection,):
+        print(overwrite_contents(connection).hex())
 
 
 def write_history(location, ledger, days, workload):
@@ -55,13 +88,25 @@ def write_history(location, ledger, days, workload):
         connection = db.open()
         for now in times:
             clock.return_value = now
-            file.write(commit_next(connection, workload).format_line())
+            file.write(commit_next([connection], workload).format_line())
 
 
 def check(location, ledger, count=None, is_exact=False, **options):
     """Check the first `count` acknowledged commits, or all of them."""
     with closing(ZODB.DB(open_storage(location, **options))) as db, db.transaction() as connection:
         check_commits(connection.root(), read_ledger(Path(ledger))[:count], is_exact=is_exact)
+
+
+def check_joint(location, ledger, partners):
+    with _connect([location, *partners]) as connections:
+        check_joint_commits([each.root() for each in connections], read_ledger(Path(ledger)))
+
+
+def check_in_place_restore(location, ledger, overwritten_at):
+    """Check that a restore has reversed `overwrite` completely or not at all. Print which."""
+    with _connect([location]) as (connection,):
+        is_reversed = check_reversal(connection.root(), read_ledger(Path(ledger)), bytes.fromhex(overwritten_at))
+    print("restored" if is_reversed else "unchanged")
 
 
 def check_points(location, ledger, counts):

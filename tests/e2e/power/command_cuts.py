@@ -258,6 +258,43 @@ def during_cluster_restore(rig):
         yield
 
 
+def during_in_place_restore(rig):
+    """Cut a restore that reverses one commit to all objects. It must be applied completely or not at all.
+
+    Of four cuts, two aim at the restore's commit, one at any step, and one comes after its success.
+    """
+    backup = rig.home / "backup"
+    rig.start_nodes()
+    rig.write("blobs", 10)
+    rig.write("records", 4)
+    rig.run_command("backup", backup, *rig.cluster_options)
+    point = f"0x{read_ledger(rig.ledger)[-1].tid.hex()}"
+    command = ["restore", backup, "--at", point, *rig.cluster_options, "--in-place", "--yes"]
+    rig.run_client("overwrite")
+    steps = rig.count_steps(*command)
+
+    def read_state(tid):
+        return rig.run_client("check_in_place_restore", overwritten_at=tid).strip()
+
+    while True:
+        tid = rig.run_client("overwrite").strip()
+        if rig.random.random() < 0.5:  # the restore must then upload the blobs
+            rig.run_command("pack", *rig.cluster_options)
+        if rig.number % 4 == 3:
+            rig.run_command(*command)
+            rig.cut()
+        else:
+            rig.cut_during(steps if rig.number % 4 == 2 else _select_steps(steps, "commit in"), *command)
+        rig.start_nodes()
+        rig.notes["state"] = read_state(tid)
+        if rig.notes.get("interrupted"):
+            rig.run_command(*command)
+        if read_state(tid) != "restored":
+            raise Loss("an in-place restore succeeded, but the database is unchanged")
+        rig.verify()
+        yield
+
+
 def _export_command(directory, database):
     return ["export", directory / "Data.fs", "--blob-dir", directory / "blobs", "--cluster", database]
 

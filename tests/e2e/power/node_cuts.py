@@ -12,6 +12,7 @@ from tests.e2e.power.cluster import NODES
 #: A writer that only keeps the nodes busy pauses this long after each commit, to save CPU time.
 WRITER_PAUSE_SECONDS = 0.1
 CONTROL_TIMEOUT_SECONDS = 3
+JOINT_DATABASES = ("second", "third")
 
 
 def _cut_writer(rig, workload, commits, max_delay):
@@ -107,6 +108,29 @@ def majority(rig):
     return _cut_some(rig, lambda leader, others: others if rig.number % 2 else [leader, others[0]], _cut_majority)
 
 
+def joint(rig):
+    """Cut commits that change three databases. With odd numbers, cut only the leader, and let the writer go on."""
+    rig.start_nodes()
+    for name in JOINT_DATABASES:
+        rig.run_command("database", "create", name, *rig.cluster_options)
+    partners = [f"{rig.cluster.addresses}/{name}" for name in JOINT_DATABASES]
+    while True:
+        rig.start_writer(rig.random.choice(["small", "blobs"]), 3, partners=partners)
+        leader = rig.find_leader()
+        rig.delay(0.1)
+        if rig.number % 2:
+            _cut_minority(rig, [leader])
+            rig.stop_writers()
+            rig.write("small", 1, partners=partners)  # so that the killed writer's last commit is decided
+        else:
+            rig.cut()
+        rig.recover()
+        rig.run_client("check_joint", partners=partners)
+        for partner in partners:
+            rig.verify(partner)
+        yield
+
+
 def _choose_directory(rig):
     return rig.cluster.node_directory(rig.random.choice(NODES))
 
@@ -142,6 +166,23 @@ def restart(rig):
             rig.wait("a recovery", is_recovering)
             rig.delay(rig.random.choice([0.02, 0.3, 1.5]))
             rig.cut()
+        rig.recover()
+        yield
+
+
+def shutdown(rig):
+    """Cut while all nodes stop beside a writer. With odd numbers, only the leader stops, and hands over first."""
+    rig.start_nodes()
+    while True:
+        rig.start_writer(rig.random.choice(["blobs", "records"]), 3)
+        leader = rig.find_leader()
+        moments = {
+            "signal": lambda: True,
+            "flush": rig.watch_for_file(rig.cluster.node_directory(leader), "db*/*.sst"),
+            "exit": lambda: False,
+        }
+        moment = rig.notes["step"] = rig.random.choice(["signal", "flush", "flush", "exit"])
+        rig.cut_shutdown([leader] if rig.number % 2 else NODES, moments[moment], 0.02)
         rig.recover()
         yield
 
@@ -232,6 +273,17 @@ def embedded(rig):
         rig.cut()
         rig.check(location, **options)
         rig.check(location)
+        rig.verify(location)
+        yield
+
+
+def embedded_shutdown(rig):
+    """Cut while an embedded database is closed, which flushes it and then drops its log."""
+    location = f"embedded:{rig.output / 'database'}"
+    steps = rig.count_steps(location, "blobs", spawn=rig.spawn_closing_writer)
+    while True:
+        rig.cut_during(steps, location, rig.random.choice(["blobs", "linked"]), spawn=rig.spawn_closing_writer)
+        rig.check(location, is_exact=True)
         rig.verify(location)
         yield
 

@@ -57,14 +57,34 @@ def _build_item(number, workload):
     return PersistentMapping(workload=workload, records=records, blobs=[Blob(each) for each in blobs])
 
 
-def commit_next(connection, workload):
-    """Commit the next item. The commit also replaces an object, which leaves garbage for packs and prunes."""
-    with connection.transaction_manager:
-        root = connection.root()
-        number = root["count"] = root.get("count", 0) + 1
-        item = root.setdefault("items", IOBTree())[number] = _build_item(number, workload)
-        root["latest"] = _build_item(number, "blobs" if workload == "blobs" else "small")
+def commit_next(connections, workload):
+    """Commit the next item to each database, in one transaction.
+
+    The commit also replaces an object, which leaves garbage for packs and prunes.
+    """
+    with connections[0].transaction_manager:
+        for connection in connections:
+            root = connection.root()
+            number = root["count"] = root.get("count", 0) + 1
+            item = root.setdefault("items", IOBTree())[number] = _build_item(number, workload)
+            root["latest"] = _build_item(number, "blobs" if workload == "blobs" else "small")
     return Commit(number, item._p_serial, workload)
+
+
+def _list_contents(root):
+    """Return the objects that have the items' records and blobs."""
+    return [each for item in root["items"].values() for each in (*item["records"], *item["blobs"])]
+
+
+def overwrite_contents(connection):
+    """Empty every record and blob of the items in one commit, and return its tid."""
+    with connection.transaction_manager:
+        for each in _list_contents(connection.root()):
+            if isinstance(each, Blob):
+                each.open("w").close()
+            else:
+                each["data"] = b""
+    return connection.db().lastTransaction()
 
 
 def _require_contents(item, number, workload):
@@ -99,3 +119,24 @@ def check_commits(root, acknowledged, *, is_exact=False):
         _require_contents(item, number, item["workload"])
     if count:
         _require_contents(root["latest"], count, root["latest"]["workload"])
+
+
+def check_joint_commits(roots, acknowledged):
+    """Like `check_commits` for each database. A commit that was not acknowledged must be in all or none."""
+    for root in roots:
+        check_commits(root, acknowledged)
+    if len(set(counts := [root.get("count", 0) for root in roots])) > 1:
+        raise Loss(f"a joint commit has reached only some databases, which count {counts}")
+
+
+def check_reversal(root, acknowledged, overwritten_at):
+    """Return whether `overwrite_contents` was reversed. Raises Loss if it is lost, or only partly reversed."""
+    contents = _list_contents(root)
+    for each in contents:
+        each._p_activate()
+    tids = {each._p_serial for each in contents}
+    if len(tids) > 1 or min(tids) < overwritten_at:
+        raise Loss(f"the commit {overwritten_at.hex()} is lost or partly reversed: {sorted(map(bytes.hex, tids))}")
+    if is_reversed := tids != {overwritten_at}:
+        check_commits(root, acknowledged, is_exact=True)
+    return is_reversed

@@ -37,11 +37,11 @@ def format_summary(results):
     groups = {}
     for each in results:
         groups.setdefault(f"{each['kind']} {each['file_system']}", []).append(each)
-    lines = [f"{'':28}" + "".join(f"{name:>12}" for name in (*COLUMNS, "CPU s/cut", "wall s/cut"))]
+    lines = [f"{'':30}" + "".join(f"{name:>12}" for name in (*COLUMNS, "CPU s/cut", "wall s/cut"))]
     for name, group in [*sorted(groups.items()), ("total", results)] if results else []:
         counts = Counter(each["outcome"] for each in group)
         counts["interrupted"] = sum(each["outcome"] == "held" and each.get("interrupted", False) for each in group)
         means = [sum(each[key] for each in group) / len(group) for key in ("cpu_seconds", "wall_seconds")]
         cells = [*(counts[column] for column in COLUMNS), *(f"{mean:.1f}" for mean in means)]
-        lines.append(f"{name:28}" + "".join(f"{cell:>12}" for cell in cells))
+        lines.append(f"{name:30}" + "".join(f"{cell:>12}" for cell in cells))
     return "\n".join(lines)

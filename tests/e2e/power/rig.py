@@ -120,12 +120,10 @@ class Rig(ExitStack):
     # ---- Waiting ----
 
     def wait(self, what, condition, interval=POLL_SECONDS):
-        """Return the first true value of `condition()`. Raises Failure if a node or a writer ends meanwhile."""
+        """Return the first true value of `condition()`. Raises Failure if a node fails or a writer ends."""
         deadline = time.monotonic() + self.timeout_seconds
         while not (value := condition()):
-            for i, node in self._nodes.items():
-                if node.poll() is not None:
-                    raise _describe_exit(node, self.cluster.log_path(i))
+            self._require_no_failed_node()
             for writer in self._writers:
                 if writer.poll() is not None:
                     raise _describe_exit(writer, writer.log)
@@ -133,6 +131,11 @@ class Rig(ExitStack):
                 raise Timeout(f"waited {self.timeout_seconds} s for {what}")
             time.sleep(interval)
         return value
+
+    def _require_no_failed_node(self):
+        for i, node in self._nodes.items():
+            if node.poll():
+                raise _describe_exit(node, self.cluster.log_path(i))
 
     def watch_for_file(self, directory, pattern):
         """Return a condition that holds while a file matches `pattern` that does not exist now."""
@@ -174,9 +177,13 @@ class Rig(ExitStack):
         """Start a command that logs its steps. See `stepper.py`."""
         return self._spawn(arguments[0], stepper.__name__, step, occurrence, delay, *arguments)
 
-    def count_steps(self, *arguments):
-        """Run a command to its end, and return how often it has taken each step."""
-        self._finish(process := self.spawn_command(*arguments))
+    def spawn_closing_writer(self, location, workload, **step):
+        """Start a client that commits to an embedded database, and logs the steps of closing it."""
+        return self._spawn_client("write_and_close", location, {"workload": workload, **step})
+
+    def count_steps(self, *arguments, spawn=None):
+        """Run a command, or what `spawn` starts, to its end. Return how often it has taken each step."""
+        self._finish(process := (spawn or self.spawn_command)(*arguments))
         return Counter(_read_steps(process))
 
     def count_commits(self):
@@ -227,7 +234,7 @@ class Rig(ExitStack):
     def kill_all(self):
         self._writers = []
         for i, node in self._nodes.items():
-            if node.poll() is not None:
+            if not processes.is_alive(node.pid):
                 self.cluster.wait_exit(i)
         while pids := self.list_processes():  # a process may start another before it is killed
             self._kill(pids)
@@ -282,12 +289,23 @@ class Rig(ExitStack):
         self._kill(pids)
         self._remount(disks, canaries)
 
-    def cut_during(self, steps, *arguments):
-        """Run a command, and cut at one of `steps`. Each name is equally likely, however often it occurs."""
+    def cut_shutdown(self, nodes, is_due, max_delay):
+        """Ask some nodes to stop. Cut all power soon after `is_due()` holds, or one of them has exited."""
+        pids = [self.cluster.pid(i) for i in nodes]
+        processes.send_signal(pids, signal.SIGTERM)
+        self.wait("a shutdown", lambda: is_due() or not all(map(processes.is_alive, pids)), POLL_SECONDS / 10)
+        self.delay(max_delay)
+        self._freeze(self.list_processes())
+        self._require_no_failed_node()
+        self.notes["interrupted"] = any(map(processes.is_alive, pids))
+        self.cut()
+
+    def cut_during(self, steps, *arguments, spawn=None):
+        """Like `count_steps`, but cut at one of `steps`. Each name is equally likely, however often it occurs."""
         step = self.random.choice(sorted(steps))
         occurrence = self.random.randint(1, steps[step])
         delay = self.random.choice([0, 0, 0.02 * self.random.random()])  # also reaches what lies between steps
-        command = self.spawn_command(*arguments, step=step, occurrence=occurrence, delay=delay)
+        command = (spawn or self.spawn_command)(*arguments, step=step, occurrence=occurrence, delay=delay)
         self.wait(f"the step `{step}`", lambda: processes.is_frozen(command.pid) or command.poll() is not None)
         self.cut(command)
 

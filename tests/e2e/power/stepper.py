@@ -1,8 +1,8 @@
 """Runs a `raftstorage` command, logs its steps, and freezes it at one of them, so that a cut lands right there.
 
-A *step* is a sync or a change of a file by Python code. It is also a step when a restore sends a blob, and when an
-offloader lets the nodes drop blobs. A step is named after the operation and the functions that called it, so the
-names do not depend on the data.
+A *step* is a sync or a change of a file by Python code. It is also a step when a restore sends a blob, when an
+offloader lets the nodes drop blobs, and when an in-place restore calls the cluster. A step is named after the
+operation and the functions that called it, so the names do not depend on the data.
 
 Usage: `STEP OCCURRENCE DELAY_SECONDS ARGUMENT...`
 """
@@ -14,6 +14,7 @@ import threading
 import traceback
 from collections import Counter
 
+from raftstorage.client.cluster import Cluster
 from raftstorage.ops.backups.reads import BlobPrefetcher
 from raftstorage.ops.cli import app
 from raftstorage.ops.tier.cluster import TierCluster
@@ -21,6 +22,9 @@ from raftstorage.ops.tier.cluster import TierCluster
 STEP_PREFIX, FINISHED = "step: ", "the command has finished"
 _AUDIT_EVENTS = {"os.rename", "os.link", "os.remove", "os.mkdir", "os.rmdir", "os.truncate"}
 _NAMED_CALLERS = 3
+#: The further steps of commands that change a cluster, and so may write no files.
+_CLUSTER_CALLS = [(BlobPrefetcher, "take"), (TierCluster, "mark")]
+_IN_PLACE_CALLS = [(Cluster, "read"), (Cluster, "call_leader"), (Cluster, "commit")]
 
 
 def _freeze():
@@ -39,8 +43,11 @@ def _name_step(operation):
     return f"{operation} in {' < '.join(callers)}" if callers else ""
 
 
-def watch_steps(target, occurrence, delay):
-    """Log each step. Freeze the process `delay` seconds after it reaches the given occurrence of `target`."""
+def watch_steps(target, occurrence, delay, methods):
+    """Log each step. Freeze the process `delay` seconds after it reaches the given occurrence of `target`.
+
+    `methods` has the class and the name of each method whose calls are steps too.
+    """
     counts, lock = Counter(), threading.Lock()
 
     def begin_step(operation):
@@ -65,21 +72,22 @@ def watch_steps(target, occurrence, delay):
     def watch_calls(owner, name):
         real = getattr(owner, name)
 
-        def call(*arguments):
+        def call(*arguments, **options):
             begin_step(name)
-            return real(*arguments)
+            return real(*arguments, **options)
 
         setattr(owner, name, call)
 
     sys.addaudithook(audit)
     for name in ("fsync", "fdatasync", "sync"):  # these have no audit events
         watch_calls(os, name)
-    watch_calls(BlobPrefetcher, "take")  # a restore into a cluster writes no files
-    watch_calls(TierCluster, "mark")
+    for owner, name in methods:
+        watch_calls(owner, name)
 
 
 if __name__ == "__main__":
-    watch_steps(sys.argv[1], int(sys.argv[2]), float(sys.argv[3]))
+    calls = _IN_PLACE_CALLS if "--in-place" in sys.argv else _CLUSTER_CALLS
+    watch_steps(sys.argv[1], int(sys.argv[2]), float(sys.argv[3]), calls)
     try:
         app(sys.argv[4:], prog_name="raftstorage")
     finally:

@@ -9,7 +9,14 @@ import pytest
 import ZODB
 from ZODB.FileStorage import FileStorage
 
-from tests.e2e.power.oracle import Loss, check_commits, commit_next
+from tests.e2e.power.oracle import (
+    Loss,
+    check_commits,
+    check_joint_commits,
+    check_reversal,
+    commit_next,
+    overwrite_contents,
+)
 from tests.e2e.power.plan import KINDS, Cut, plan_cuts
 from tests.e2e.power.results import append_result, find_outcomes, format_summary, read_results
 
@@ -35,11 +42,14 @@ DAMAGE = {
 }
 
 
+def open_database(directory):
+    return closing(ZODB.DB(FileStorage(str(directory / "Data.fs"), blob_dir=str(directory / "blobs"))))
+
+
 @pytest.mark.parametrize("damage", DAMAGE)
 def test_check_notices(tmp_path, damage):
-    storage = FileStorage(str(tmp_path / "Data.fs"), blob_dir=str(tmp_path / "blobs"))
-    with closing(ZODB.DB(storage)) as db, db.transaction() as connection:
-        commits = [commit_next(connection, "blobs") for _ in range(3)]
+    with open_database(tmp_path) as db, db.transaction() as connection:
+        commits = [commit_next([connection], "blobs") for _ in range(3)]
         root = connection.root()
         check_commits(root, commits, is_exact=True)
         check_commits(root, commits[:2])
@@ -48,6 +58,32 @@ def test_check_notices(tmp_path, damage):
         DAMAGE[damage](root, commits)
         with pytest.raises(Loss):
             check_commits(root, commits)
+
+
+def test_check_notices_a_joint_commit_in_only_one_database():
+    with closing(ZODB.DB(None)) as first, closing(ZODB.DB(None)) as second:
+        connections = [first.open(), second.open()]
+        roots = [each.root() for each in connections]
+        commit_next(connections, "small")
+        check_joint_commits(roots, [])
+        commit_next(connections[:1], "small")
+        with pytest.raises(Loss, match="only some"):
+            check_joint_commits(roots, [])
+
+
+def test_check_notices_a_lost_overwrite_and_a_partial_or_wrong_reversal(tmp_path):
+    with open_database(tmp_path) as db, db.transaction() as connection:
+        commits, root = [commit_next([connection], "blobs")], connection.root()
+        tid = overwrite_contents(connection)
+        assert not check_reversal(root, commits, tid)
+        with pytest.raises(Loss, match="is lost"):
+            check_reversal(root, commits, b"\xff" * 8)
+        with pytest.raises(Loss, match="wrong contents"):
+            check_reversal(root, commits, commits[0].tid)
+        with connection.transaction_manager:
+            root["items"][1]["records"][0]["data"] = b"restored"
+        with pytest.raises(Loss, match="partly"):
+            check_reversal(root, commits, tid)
 
 
 def test_plan_begins_with_every_kind_and_follows_the_shares():
