@@ -95,7 +95,7 @@ SAFETY_AREAS = (
         Group(
             """node/replica/apply node/replica/database node/replica/driver node/replica/log_*
             node/replica/retention node/replica/snapshots node/replica/state node/replica/waiters""",
-            "node/replica node/service/test_storage_fatal_errors client/storage/test_joint",
+            "node/replica node/shutdown node/service/test_storage_fatal_errors client/storage/test_joint",
         ),
     ),
     Area(
@@ -181,7 +181,7 @@ SAFETY_AREAS = (
         Group(
             """node/datadir/clone_detection node/datadir/force_new_cluster node/datadir/identity
             node/datadir/startup""",
-            "node/datadir node/test_node_stop node/embedded/test_node_replaced_directory",
+            "node/datadir node/shutdown node/embedded/test_node_replaced_directory",
         ),
         Group(
             "node/membership/bootstrap node/membership/join node/membership/members node/peers/handshake",
@@ -253,7 +253,7 @@ SAFETY_AREAS = (
         "promises 1 to 4 for a node in the application's process",
         Group(
             "node/embedded/log_writer node/embedded/node node/embedded/reader node/embedded/service",
-            "node/embedded",
+            "node/embedded node/shutdown",
         ),
     ),
     Area(
