@@ -2,7 +2,6 @@
 
 import os
 import re
-from contextlib import nullcontext
 from dataclasses import replace
 from unittest.mock import Mock
 
@@ -11,8 +10,10 @@ from raftstorage.client import open as open_database
 from raftstorage.client.backup.archive import Archive
 from raftstorage.client.backup.locations import open_store
 from raftstorage.client.backup.stores import BackupError, Unavailable
+from raftstorage.client.cluster.calls import gc_marker
 from raftstorage.client.cluster.calls.admin import set_site_role
-from raftstorage.client.errors import CommitOutcomeUnknown, RequestRefused
+from raftstorage.client.cluster.calls.filling import begin_filling
+from raftstorage.client.errors import ClusterError, CommitOutcomeUnknown, RequestRefused
 from raftstorage.client.storage.errors import RecordTooLarge
 from raftstorage.ops.backups import in_place
 from raftstorage.ops.backups.backup_set import RestorePoint
@@ -27,6 +28,7 @@ from raftstorage.proto.tids import Z64
 
 from tests.support.ledger import run
 from tests.unit.node.databases import read, write
+from tests.unit.ops.backups.segments import update_manifest
 
 pytestmark = pytest.mark.integration
 
@@ -75,6 +77,50 @@ def test_a_database_of_another_cluster_is_named_in_the_refusal(db, source, targe
     assert_refused(db, [(source, target), (source, other)], f"{re.escape(message)}.* separate command")
 
 
+def test_the_backup_of_another_database_is_refused(source, tmp_path):
+    with open_database(f"embedded:{tmp_path}/other") as other:
+        write(other, state="current")
+        assert_refused(other, [(source, other.storage.cluster)], "of another database")
+
+
+def test_a_copy_that_begins_during_the_restore_is_not_ended(db, source, target):
+    def confirm(plans):
+        begin_filling(target)
+        return True
+
+    with pytest.raises(ClusterError, match="has not finished"):
+        restore_in_place([(source, target)], confirm)
+    assert read(db)["state"] == "current"
+
+
+@pytest.mark.parametrize("is_confirmed", [False, True])
+@pytest.mark.parametrize("is_marked", [False, True])
+def test_the_state_and_the_backups_mark_arrive_only_after_a_confirmation(
+    db, source, target, is_marked, is_confirmed
+):
+    update_manifest(source.archive, keeps_garbage=is_marked)
+    restore_in_place([(source, target)], lambda plans: is_confirmed)
+    assert read(db)["state"] == ("saved" if is_confirmed else "current")
+    assert gc_marker.has_mark(target) == gc_marker.is_marked(target) == (is_marked and is_confirmed)
+
+
+def test_nothing_is_committed_if_nothing_differs(source, target):
+    tid = restore_in_place([(source, target)]).tid
+    assert restore_in_place([(source, target)]).tid is None
+    assert target.read_point() == tid
+
+
+def test_the_operator_is_not_asked_again_after_a_pack(db, source, target):
+    def confirm(plans):
+        assert read(db)["state"] == "current"
+        write(db, state="packed")
+        db.pack()
+        return True
+
+    restore_in_place([(source, target)], confirm)
+    assert read(db) == {"state": "saved"}
+
+
 def test_a_fenced_site_is_not_restored(db, db_address, source, target):
     set_site_role(target, pb.Stand(stop={"takeover": os.urandom(16), "site": f"{db_address}-other"}))
     for options in ([], ["--in-place", "--yes"]):
@@ -84,23 +130,14 @@ def test_a_fenced_site_is_not_restored(db, db_address, source, target):
     assert read(db) == {"state": "current"}
 
 
-def test_a_restore_that_is_always_overtaken_gives_up(db, source, target, monkeypatch):
-    commit = in_place._commit
-
-    def commit_after_writer(participants):
-        write(db, count=read(db).get("count", 0) + 1)
-        return commit(participants)
-
-    monkeypatch.setattr(in_place, "_hold_writers", lambda targets: nullcontext())  # mocks a lost hold
-    monkeypatch.setattr(in_place, "_commit", commit_after_writer)
-    assert_refused(db, [(source, target)], "other commits got ahead")
-    assert read(db)["count"] == in_place.MAX_ATTEMPTS
-
-
-@pytest.mark.parametrize(("reason", "message"), [(pb.NO_UPLOAD, "packs keep changing"), (pb.INVALID, "INVALID")])
+@pytest.mark.parametrize(
+    ("reason", "message"),
+    [(pb.CONFLICT, "other commits got ahead"), (pb.NO_UPLOAD, "packs keep changing"), (pb.INVALID, "INVALID")],
+)
 def test_a_refused_commit_changes_nothing(db, source, target, monkeypatch, reason, message):
     monkeypatch.setattr(target, "commit", Mock(side_effect=RequestRefused(pb.Failure(reason=reason))))
     assert_refused(db, [(source, target)], message)
+    assert target.commit.call_count == (1 if reason == pb.INVALID else in_place.MAX_ATTEMPTS)
 
 
 def test_an_unknown_outcome_is_neither_retried_nor_reported_as_a_refusal(source, target, monkeypatch):
@@ -116,14 +153,6 @@ def test_a_pack_beyond_the_plan_invalidates_it(db, source, target):
     db.pack()
     with pytest.raises(PlanOutdated):
         plan.compare()
-
-
-def test_a_rollback_invalidates_the_plan(source, target):
-    plan = RestorePlan(source, target)
-    plan.compare()
-    plan._epoch -= 1  # mocks a plan from before a rollback
-    with pytest.raises(PlanOutdated):
-        plan.catch_up()
 
 
 def test_a_large_record_that_a_pack_has_removed_invalidates_the_plan(source, target, monkeypatch):

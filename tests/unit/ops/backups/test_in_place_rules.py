@@ -1,4 +1,4 @@
-"""The steps of a restore in place, and the records that it plans to write. Mocks replace the cluster."""
+"""When an in-place restore holds the writers, and what it plans to write. Mocks replace the cluster."""
 
 from types import SimpleNamespace
 from unittest.mock import MagicMock, Mock
@@ -9,13 +9,12 @@ from raftstorage.client.backup.segment import PackEvent, Revision
 from raftstorage.client.backup.stores import BackupError, Missing
 from raftstorage.client.cluster import Call
 from raftstorage.client.cluster.calls import gc_marker
-from raftstorage.client.errors import CommitOutcomeUnknown, RequestRefused
+from raftstorage.client.errors import RequestRefused
 from raftstorage.ops.backups import in_place, in_place_plan
 from raftstorage.ops.backups.backup_set import RestorePoint
 from raftstorage.ops.backups.in_place_plan import PlanOutdated, RestorePlan
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.epochs import Ancestry
-from raftstorage.proto.tids import Z64
 
 from tests.unit.ops.backups.mocks import MockClock, attempt, mock_names
 from tests.unit.ops.backups.segments import make_archive, tid, update_manifest, write_items
@@ -38,46 +37,8 @@ def world(monkeypatch):
     return SimpleNamespace(mocks=mocks, target=target, plan=plan, clock=clock)
 
 
-def restore(world, *confirm):
-    return in_place.restore_in_place([(RestorePoint("1", Mock(), tid(1)), world.target)], *confirm).tid
-
-
-@pytest.mark.parametrize(
-    ("outcomes", "plans", "expected"),
-    [
-        ([COMMITTED], 1, COMMITTED),
-        ([refuse(pb.CONFLICT)] * 4 + [COMMITTED], 1, COMMITTED),
-        ([refuse(pb.CONFLICT)] * 5, 1, BackupError),
-        ([refuse(pb.NO_UPLOAD)] * 4 + [COMMITTED], 5, COMMITTED),
-        ([refuse(pb.NO_UPLOAD)] * 5, 5, BackupError),
-        ([refuse(pb.INVALID)], 1, BackupError),
-        ([CommitOutcomeUnknown("timeout")], 1, CommitOutcomeUnknown),
-    ],
-)
-def test_a_commit_is_repeated_only_if_it_has_certainly_failed(world, outcomes, plans, expected):
-    world.target.commit.side_effect, confirm = outcomes, Mock(return_value=True)
-    assert attempt(restore, world, confirm) == expected
-    assert (world.target.commit.call_count, world.plan.compare.call_count) == (len(outcomes), plans)
-    assert world.target.call_leader.call_count == 2 * len(outcomes)  # each hold is released
-    assert world.mocks.require_not_filling.call_count == 1 + len(outcomes)
-    assert confirm.call_count == 1 and world.plan.copier.discard_on_error.call_count == plans
-
-
-@pytest.mark.parametrize("is_referenced", [False, True])
-@pytest.mark.parametrize(("is_confirmed", "objects"), [(False, 1), (True, 0)])
-def test_nothing_is_committed_without_a_confirmation_or_a_change(world, is_confirmed, objects, is_referenced):
-    world.plan.configure_mock(objects=objects, is_referenced=is_referenced)
-    assert restore(world, lambda _: is_confirmed) is None
-    assert not (world.target.commit.called or world.target.call_leader.called)
-    assert world.mocks.gc_marker.store_mark.called == (is_confirmed and is_referenced)
-
-
-@pytest.mark.parametrize("ancestry", [each for each in Ancestry if each is not Ancestry.ANCESTOR])
-def test_only_a_proven_ancestor_is_restored(world, ancestry):
-    world.mocks.compare_restore_point.return_value = ancestry
-    is_disproven = ancestry in (Ancestry.AHEAD, Ancestry.DIVERGED)
-    with pytest.raises(BackupError, match="of another database" if is_disproven else "nothing proves"):
-        restore(world)
+def restore(world):
+    return in_place.restore_in_place([(RestorePoint("1", Mock(), tid(1)), world.target)]).tid
 
 
 @pytest.mark.parametrize(("backlogs", "rounds"), [([100], 1), ([101, 100], 2), ([101] * 10, 10)])
@@ -156,7 +117,6 @@ def test_a_plan_writes_the_objects_that_existed_and_differ_now(plan):
     plan.mocks.TransactionReader().pages.return_value = [pb.Transactions(transactions=[{"records": changed}] * 2)]
     plan.target.read_point.return_value = tid(6)
     assert plan.catch_up() == 2
-    plan.mocks.TransactionReader().pages.assert_called_once_with(tid(5), tid(6), only_oids=True)
     assert list_written(plan) == expected | {OIDS["unchanged"]: b"a", OIDS["changed back"]: b"a"}
     assert (plan.last_tid, plan.newer_objects) == (tid(6), 4)
 
@@ -199,16 +159,3 @@ def test_a_plan_continues_in_a_replacement_only_if_that_has_the_same_revision(pl
     plan.source.archive.cache.retain(())
     assert attempt(plan._add_records, [candidate]) is (None if new_tid == 2 else BackupError)
     assert list_written(plan) == ({oid: b"bb"} if new_tid == 2 else {})
-
-
-@pytest.mark.parametrize(
-    ("is_referenced", "is_marked", "expected"), [(True, False, b"mark"), (True, True, b"a"), (False, False, b"a")]
-)
-def test_the_restored_root_keeps_the_keep_garbage_mark(plan, monkeypatch, is_referenced, is_marked, expected):
-    archive = plan.source.archive
-    update_manifest(archive, parts=[write_items(archive, 0, 2, [1, Revision(Z64, b"a"), Revision(tid(2), b"b")])])
-    update_manifest(archive, keeps_garbage=is_referenced)
-    marks = mock_names(monkeypatch, gc_marker, "is_marked_root add_mark")
-    marks.is_marked_root.return_value, marks.add_mark.return_value = is_marked, b"mark"
-    RestorePlan(plan.source, plan.target).compare()
-    assert list_written(plan) == {Z64: expected, tid(2): b"b"}

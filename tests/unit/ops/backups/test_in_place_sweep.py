@@ -57,12 +57,18 @@ def steps(run, scenario):
 
 
 def is_in_ci(plan):
-    """CI commits at each kind of step, fails each kind of store call, and interrupts writes in every way."""
+    """CI commits at each kind of step, fails each kind of store call, and interrupts each kind of write."""
     is_store_failure = plan.kind.startswith(STORE_STEP) and plan.events == (Event.FAILURE,)
     return plan.events == (Event.COMMIT,) or is_store_failure or plan.kind.startswith(WRITER_STEP)
 
 
-@pytest.mark.parametrize("events", INTERRUPTIONS, ids=lambda events: "_then_".join(each.name for each in events))
+def make_parameter(events):
+    """Return the test parameter for `events`. CI restarts only after a commit."""
+    marks = [pytest.mark.thorough] if events == (Event.RESTART,) else []
+    return pytest.param(events, id="_then_".join(each.name for each in events), marks=marks)
+
+
+@pytest.mark.parametrize("events", [make_parameter(each) for each in INTERRUPTIONS])
 def test_a_restore_is_exact_or_changes_nothing(run, scenario, steps, events, pytestconfig):
     situations = set()
     for plan in sample_plans(list_plans(steps), pytestconfig):
