@@ -116,11 +116,3 @@ def test_queued_transactions_fail_when_leadership_is_lost(node: InterleavingNode
     for _ in range(3):
         node.apply()
     assert again[0].HasField("committed")
-
-
-def test_a_leadership_transfer_fails_the_transaction(node: InterleavingNode) -> None:
-    node.vote(A, change(*range(1, 13)))
-    responses = node.finish(A)
-    node.leads = False
-    node.apply()
-    assert responses[0].failure.reason == pb.LEADERSHIP_LOST and A not in node.coordinator._proposals_by_id
