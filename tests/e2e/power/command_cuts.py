@@ -283,8 +283,10 @@ def during_in_place_restore(rig):
         if rig.number % 4 == 3:
             rig.run_command(*command)
             rig.cut()
-        else:
-            rig.cut_during(steps if rig.number % 4 == 2 else _select_steps(steps, "commit in"), *command)
+        elif rig.number % 4 == 2:
+            rig.cut_during(steps, *command)
+        else:  # the nodes need time to receive, log and apply a commit of megabytes
+            rig.cut_during(_select_steps(steps, "commit in"), *command, max_delays=(0.1, 0.3))
         rig.start_nodes()
         rig.notes["state"] = read_state(tid)
         if rig.notes.get("interrupted"):

@@ -135,7 +135,8 @@ def check_reversal(root, acknowledged, overwritten_at):
     for each in contents:
         each._p_activate()
     tids = {each._p_serial for each in contents}
-    if len(tids) > 1 or min(tids) < overwritten_at:
+    # A repeated restore may write some of the objects again, so the later tids can differ.
+    if tids != {overwritten_at} and min(tids) <= overwritten_at:
         raise Loss(f"the commit {overwritten_at.hex()} is lost or partly reversed: {sorted(map(bytes.hex, tids))}")
     if is_reversed := tids != {overwritten_at}:
         check_commits(root, acknowledged, is_exact=True)

@@ -300,11 +300,11 @@ class Rig(ExitStack):
         self.notes["interrupted"] = any(map(processes.is_alive, pids))
         self.cut()
 
-    def cut_during(self, steps, *arguments, spawn=None):
+    def cut_during(self, steps, *arguments, spawn=None, max_delays=(0, 0, 0.02)):
         """Like `count_steps`, but cut at one of `steps`. Each name is equally likely, however often it occurs."""
         step = self.random.choice(sorted(steps))
         occurrence = self.random.randint(1, steps[step])
-        delay = self.random.choice([0, 0, 0.02 * self.random.random()])  # also reaches what lies between steps
+        delay = self.random.choice(max_delays) * self.random.random()  # also reaches what lies between steps
         command = (spawn or self.spawn_command)(*arguments, step=step, occurrence=occurrence, delay=delay)
         self.wait(f"the step `{step}`", lambda: processes.is_frozen(command.pid) or command.poll() is not None)
         self.cut(command)
