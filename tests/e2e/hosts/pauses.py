@@ -89,7 +89,8 @@ class Measurement:
         began = time.monotonic()
         FAULTS[fault](lab, victim)
         if fault == CATCHING_UP:
-            wait_until_caught_up(lab, victim, 60)
+            with lab.hosts.lowest_priority(victim):  # a real node catches up on cores of its own
+                wait_until_caught_up(lab, victim, 60)
         time.sleep(FAULT_SECONDS)
         for name, samples in self._send("stop").items():
             during = [seconds for start, seconds, _ in samples if start + seconds >= began]
