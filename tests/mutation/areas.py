@@ -91,11 +91,15 @@ SAFETY_AREAS = (
     Area(
         "log",
         "promises 1 and 6: the log, its writer, and the order of saving, sending and applying",
-        Group("node/wal proto/util/files", "node/wal node/replica/test_log_writer proto/util/test_files"),
+        Group(
+            "node/wal proto/util/files",
+            "node/wal node/replica/test_log_writer proto/util/test_files node/shutdown",
+        ),
         Group(
             """node/replica/apply node/replica/database node/replica/driver node/replica/log_*
             node/replica/retention node/replica/snapshots node/replica/state node/replica/waiters""",
-            "node/replica node/shutdown node/service/test_storage_fatal_errors client/storage/test_joint",
+            """node/replica node/shutdown node/service/test_storage_fatal_errors client/storage/test_joint
+            node/transactions/test_large_transaction_sweep""",
         ),
     ),
     Area(
@@ -105,21 +109,23 @@ SAFETY_AREAS = (
             "node/engine/commits node/engine/fragments node/engine/engine node/engine/schema node/engine/state",
             """node/engine/commits node/engine/fragments node/engine/test_engine* node/engine/test_gaps
             node/engine/blob_data/test_blobs node/engine/sites node/engine/copies node/engine/packing
-            node/transactions/test_write_hold node/pack/test_packer_filling node/pack/test_packer_keep_garbage""",
+            node/transactions/test_write_hold node/pack/test_packer_filling node/pack/test_packer_keep_garbage
+            node/transactions/test_large_transaction_sweep node/pack/test_pack_sweep""",
         ),
         Group(
             "node/engine/reads",
             """node/engine/reads node/engine/test_engine* node/engine/packing node/service/test_read_handlers*
-            node/pack/test_gc*""",
+            node/pack/test_gc* node/pack/test_pack_sweep""",
         ),
         Group(
             "node/engine/store/kv node/engine/store/rocksdb* node/engine/store/slots",
-            "node/engine/store node/engine/test_engine_faults node/engine/test_databases node/engine/reads",
+            """node/engine/store node/engine/test_engine_faults node/engine/test_databases node/engine/reads
+            node/shutdown""",
         ),
         Group(
             """node/engine/addressing node/engine/catalog node/engine/databases node/engine/joint
             node/engine/reclaim""",
-            "node/engine/test_catalog node/engine/test_databases* node/transactions/test_joint",
+            "node/engine/test_catalog node/engine/test_databases* node/transactions/test_joint node/shutdown",
         ),
         Group(
             "node/engine/verify", "node/engine/test_verify* node/engine/blob_data node/service/test_admin_verify"
@@ -135,7 +141,11 @@ SAFETY_AREAS = (
             """node/transactions node/service/test_writes_parts client/storage/test_joint
             client/storage/test_merge_lock""",
         ),
-        Group("node/service/writes/handlers", "node/service client/storage/test_joint"),
+        Group(
+            "node/service/writes/handlers",
+            """node/service client/storage/test_joint node/transactions/test_large_transaction_sweep
+            ops/backups/test_in_place_sweep""",
+        ),
     ),
     Area(
         "reads",
@@ -196,7 +206,8 @@ SAFETY_AREAS = (
             """client/routing/joint client/routing/leader client/routing/payload client/routing/retry
             client/cluster/calls/joint client/cluster/calls/outcomes client/cluster/streams/multipart""",
             """client/routing client/cluster/test_session* client/cluster/test_joint_outcomes
-            client/cluster/test_pack_while_disconnected client/storage/test_tpc* client/storage/test_joint*""",
+            client/cluster/test_pack_while_disconnected client/storage/test_tpc* client/storage/test_joint*
+            node/transactions/test_large_transaction_sweep""",
         ),
         Group(
             """client/storage/commit/committer client/storage/commit/joint client/storage/commit/tpc
@@ -215,13 +226,15 @@ SAFETY_AREAS = (
         Group(
             "client/cache client/storage/persistent_cache",
             """client/cache client/storage/test_persistent_cache* client/storage/test_load
-            client/storage/test_notifier client/cluster/test_invalidations*""",
+            client/storage/test_notifier client/cluster/test_invalidations*
+            client/storage/test_gap_recovery_sweep""",
         ),
         Group(
             """client/cluster/cluster client/cluster/snapshots client/cluster/streams/catch_up
             client/cluster/streams/direct client/cluster/streams/session client/routing/handshake
             client/routing/reads client/routing/witnesses""",
-            "client/cluster client/routing client/storage/test_notifier client/storage/test_storage_consistency",
+            """client/cluster client/routing client/storage/test_notifier client/storage/test_storage_consistency
+            client/storage/test_gap_recovery_sweep""",
         ),
         Group(
             "client/storage/guards client/storage/notifier client/storage/read/load client/storage/read/prefetch",
@@ -353,7 +366,7 @@ OTHER_AREAS = (
             """node/test_main node/test_node_settings node/upkeep/test_options node/upkeep/test_schedule
             ops/commands/test_serve test_boolean_options ../architecture/test_reference""",
         ),
-        Group("node/*.py node/py.typed", "node/test_*"),
+        Group("node/*.py node/py.typed", "node/test_* node/shutdown"),
     ),
     Area(
         "client",
@@ -373,7 +386,8 @@ OTHER_AREAS = (
         Group(
             "client/storage/history",
             """client/storage/test_history client/storage/test_undo client/storage/test_transaction_reader
-            ops/backups/test_in_place_undo ops/backups/test_in_place_model ops/test_small_blobs""",
+            ops/backups/test_in_place_undo ops/backups/test_in_place_model ops/test_small_blobs
+            ops/backups/test_in_place_sweep""",
         ),
         Group("client/storage proto/util/forks", "client/storage"),
         Group("client/wsgi", "client/test_wsgi"),
