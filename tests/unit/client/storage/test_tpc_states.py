@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import sys
 import threading
 from contextlib import nullcontext
 from unittest.mock import ANY, Mock, call
@@ -525,6 +526,23 @@ def test_a_suspended_commit_resumes_unless_it_was_aborted(meanwhile):
         made.resume(phase)
         assert committer._list_commits_of_thread() == [(made, phase)]
     assert made._commit_lock.locked() is (meanwhile == "nothing")
+
+
+def test_a_thread_that_begins_at_any_call_of_a_suspension_keeps_its_commit():
+    made, _, transaction = make_committer()
+    made.begin(transaction, None, " ")
+    made.vote(transaction)
+    other = TransactionMetaData()
+    waiting = threading.Thread(target=made.begin, args=(other, None, " "), daemon=True)
+    waiting.start()
+    phase, profiler = made._phase, sys.getprofile()
+    sys.setprofile(lambda frame, event, argument: event == "c_return" and waiting.join(0.1))
+    try:
+        made.suspend(phase)
+    finally:
+        sys.setprofile(profiler)
+    waiting.join()
+    assert made.current_transaction() is other
 
 
 @pytest.mark.parametrize(

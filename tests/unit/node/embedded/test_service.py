@@ -200,6 +200,23 @@ def test_a_cancelled_handshake_leaves_no_session(serve):
     asyncio.run(work())
 
 
+def test_a_stopping_node_keeps_its_files_open_until_the_sessions_of_its_process_have_left(db_address, monkeypatch):
+    monkeypatch.setattr("raftstorage.node.embedded.service.DISCONNECT_TIMEOUT_SECONDS", 600.0)
+
+    async def work():
+        node = EmbeddedNode(directory(db_address), mock.Mock(), DEFAULT_LIMITS)
+        await node.start(create=True)
+        service = node.service()
+        session = await service.join(pb.Hello(protocol_version=PROTOCOL_VERSION, client_id="0" * 32), [].append)
+        stopping = asyncio.create_task(node.stop())
+        has_stopped, _ = await asyncio.wait({stopping}, timeout=0.5)
+        service.leave(session)
+        await stopping
+        assert not has_stopped
+
+    asyncio.run(work())
+
+
 def test_any_pending_work_prevents_idle_mode(serve):
     async def work():
         async with serve() as (service, _, _):

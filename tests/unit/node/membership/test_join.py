@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import re
+import socket
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, closing, nullcontext
 from pathlib import Path
@@ -160,6 +161,15 @@ def test_an_invitation_is_answered_with_the_outcome_of_the_join(failure):
                 with pytest.raises(ConnectionAbortedError):
                     await answer
                 mock_context.abort.assert_called_once_with(CODE.FAILED_PRECONDITION, "refused")
+
+    asyncio.run(work())
+
+
+def test_the_port_is_free_for_the_node_once_it_has_joined():
+    async def work():
+        async with joining_service("ab" * 16, "127.0.0.1:0") as (_, port):
+            pass
+        socket.create_server(("127.0.0.1", port)).close()
 
     asyncio.run(work())
 

@@ -246,7 +246,14 @@ def test_a_fetch_can_be_cancelled_at_any_chunk(disk: ModelDisk, number: int) -> 
     async def work() -> None:
         fetching = fetcher(disk)
         source = Source()
-        task = asyncio.create_task(fetching.fetch(source))
+
+        async def fetch() -> None:
+            try:
+                await fetching.fetch(source)
+            finally:
+                assert disk.open_files() == 0, "the caller may start another fetch at once"
+
+        task = asyncio.create_task(fetch())
 
         def cancel(at: int, chunk: pb.SnapshotChunk) -> Iterable[pb.SnapshotChunk]:
             if at == number:
@@ -256,7 +263,7 @@ def test_a_fetch_can_be_cancelled_at_any_chunk(disk: ModelDisk, number: int) -> 
         source._always = cancel
         with pytest.raises(asyncio.CancelledError):
             await task
-        assert source.streams == 0 and disk.open_files() == 0 and fetching.progress() == (0, 0)
+        assert source.streams == 0 and fetching.progress() == (0, 0)
         source = Source()
         check_fetched(disk, await fetching.fetch(source))
         assert source.sent == TOTAL - sum(each.bytes for each in source.requests[0].have)

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import shutil
 from collections.abc import Iterator
 from dataclasses import replace
 from itertools import pairwise
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from raftstorage.node.engine.schema import COPIED_CHUNKS_FORMAT, LINKED_CHUNKS_FORMAT, STATE_KEY, read_state
@@ -15,6 +17,7 @@ from raftstorage.node.engine.store.blob_files import SUFFIX
 from raftstorage.node.engine.types import EngineError
 from raftstorage.node.raft.membership import Membership
 from raftstorage.node.raft.types import Entry, EntryKind
+from raftstorage.node.replica import db_compaction
 from raftstorage.node.wal import Wal
 from raftstorage.proto import BLOB_CHUNK_BYTES, LARGE_CHUNK_BYTES, LARGE_CHUNKS_LEVEL, LINKED_BLOBS_LEVEL
 from raftstorage.proto import storage_pb2 as pb
@@ -67,11 +70,8 @@ class Node:
         self.wal.remove_obsolete_segments()
 
     def reclaim(self) -> None:
-        """Reclaim disk space, as `replica.db_compaction` does."""
-        for missing_bytes in self.engine.reclaim_space():
-            assert not missing_bytes
-            while self.engine.databases.linked_files.has_pending_copies:
-                self.engine.databases.linked_files.copy_pending_chunks()
+        driver = SimpleNamespace(databases=self.engine.databases, may_write=True)
+        assert asyncio.run(db_compaction.reclaim(driver)) == 0
 
     @property
     def files(self) -> list[Path]:
@@ -241,9 +241,7 @@ def test_files_of_a_dropped_database_are_removed_once_they_leave_the_log(node: N
         catalog_commands.create("shop"), *catalog_commands.to(1, upload(data)), catalog_commands.drop("shop")
     )
     reclaimer = node.engine.databases.reclaimer
-    deletions = reclaimer.pending_deletions()
     node.reclaim()
-    reclaimer.mark_reclaimed(deletions)
     assert len(node.files) > 2 and not reclaimer.has_reclaimable_space
     node.cut()
     if restarts:

@@ -1,0 +1,36 @@
+"""A response that is still arriving over a slow link is not requested again. The nodes are mocks."""
+
+from __future__ import annotations
+
+from contextlib import ExitStack, closing
+
+from raftstorage.ops.local import free_ports
+
+from tests.support.wan_link import WanLink
+from tests.unit.conftest import tid_of
+
+BYTES_PER_SECOND = 500_000
+#: Takes longer than a read ever waits for a silent replica.
+RECORD = bytes(3 * BYTES_PER_SECOND // 2)
+
+
+def test_a_large_record_crosses_a_slow_link_once(cluster, open_storage, wait_for):
+    oid = tid_of(1)
+    tid = cluster.commit_elsewhere(oid, data=RECORD)
+    with ExitStack() as stack:
+        for node, port in zip(cluster.nodes.values(), free_ports(len(cluster.nodes)), strict=True):
+            link = WanLink(port, int(node.address.rpartition(":")[2]), rate=BYTES_PER_SECOND)
+            stack.enter_context(closing(link)).is_far = True
+            node.address = f"127.0.0.1:{port}"
+        storage = stack.enter_context(closing(open_storage(cluster.addresses, cache_size=0)))
+        table = storage.cluster.context.table
+        wait_for(lambda: len(table.connected()) == len(cluster.nodes), "all replicas to be connected")
+
+        def count_requests_for_one_load() -> int:
+            for node in cluster.nodes.values():
+                node.served.clear()
+            assert storage.loadSerial(oid, tid) == RECORD
+            return sum(node.served["load_serial"] for node in cluster.nodes.values())
+
+        # A busy machine may stall the link, and then a second request is right.
+        assert any(count_requests_for_one_load() == 1 for _ in range(5))
