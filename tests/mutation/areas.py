@@ -210,9 +210,16 @@ SAFETY_AREAS = (
             node/transactions/test_large_transaction_sweep""",
         ),
         Group(
-            """client/storage/commit/committer client/storage/commit/joint client/storage/commit/tpc
-            client/storage/oids""",
-            "client/storage client/objects/test_transaction_one_phase",
+            "client/storage/commit/committer client/storage/commit/tpc client/storage/oids",
+            """client/storage/test_commit client/storage/test_tpc* client/storage/test_oids*
+            client/storage/test_merge_lock client/storage/test_restore* client/storage/test_transaction_states
+            client/storage/test_waiting_threads client/storage/test_reentrancy client/storage/test_storage*
+            client/storage/test_blobs* client/objects/test_transaction_one_phase""",
+        ),
+        Group(
+            "client/storage/commit/joint",
+            """client/storage/test_joint* client/storage/test_multidb client/storage/test_reservations
+            client/storage/test_tpc_states""",
         ),
         Group(
             "client/zodb/bucket_merge client/zodb/conflict_resolution",
@@ -238,7 +245,10 @@ SAFETY_AREAS = (
         ),
         Group(
             "client/storage/guards client/storage/notifier client/storage/read/load client/storage/read/prefetch",
-            "client/storage client/cluster/test_invalidations*",
+            """client/storage/test_load client/storage/test_prefetch client/storage/test_readahead
+            client/storage/test_notifier client/storage/test_storage* client/storage/test_reentrancy
+            client/storage/test_oids_rollback client/storage/test_gap_recovery_sweep
+            client/cluster/test_invalidations*""",
         ),
         Group(
             "client/objects/mvcc client/objects/changes/read_set",
@@ -389,7 +399,28 @@ OTHER_AREAS = (
             ops/backups/test_in_place_undo ops/backups/test_in_place_model ops/test_small_blobs
             ops/backups/test_in_place_sweep""",
         ),
-        Group("client/storage proto/util/forks", "client/storage"),
+        Group(
+            "client/storage/commit",
+            """client/storage/test_reservations client/storage/test_restore* client/storage/test_tpc*
+            client/storage/test_waiting_threads client/storage/test_merge_lock""",
+        ),
+        Group(
+            "client/storage/read",
+            """client/storage/test_readahead client/storage/test_warm_start client/storage/test_prefetch
+            client/storage/test_load""",
+        ),
+        Group(
+            """client/storage/lifecycle client/storage/metrics_server client/storage/private_directory
+            proto/util/forks""",
+            "client/storage/test_lifecycle* client/storage/test_metrics_server",
+        ),
+        Group(
+            "client/storage",
+            """client/storage/test_storage* client/storage/test_commit client/storage/test_load
+            client/storage/test_multidb client/storage/test_history client/storage/test_undo
+            client/storage/test_pack client/storage/test_transaction_states client/storage/test_reentrancy
+            client/storage/test_lifecycle_background_open""",
+        ),
         Group("client/wsgi", "client/test_wsgi"),
         Group("client/zodb", "client/zodb client/objects/test_without_zodb client/objects/test_blob_updates"),
         Group(

@@ -119,7 +119,7 @@ class Variables:
         return one in self._only_values and _name_variable(self._only_values[one]) == other
 
     def _list_neighbours(self, node: ast.AST) -> set[str]:
-        """Return the variables beside this one. Nobody writes `a < a` or `a = a`."""
+        """Return the variables that stand beside the node. Nobody writes `a < a` or `a = a`."""
         parent = self._parents[node]
         return set(
             map(_name_variable, parent.targets if isinstance(parent, ast.Assign) else _list_operands(parent))
