@@ -250,7 +250,8 @@ def test_a_pass_that_succeeds_after_lost_writes_restores_exactly(scope, rounds, 
         return stack.enter_context(BackupSetJob(backups, model.nodes, 60.0, stays_connected=True))
 
     def run_pass(job):
-        assert not getattr(job.run(), "errors", None)
+        errors = getattr(job.run(), "errors", None)
+        assert not errors, errors
 
     def run_supervised():
         nonlocal job, restarts
