@@ -123,11 +123,13 @@ def _partition_uploads() -> None:
     bucket._TEMPORARY_PREFIX = f"raftstorage-test-{os.getpid()}-upload-"
 
 
-def _restore_sigint() -> None:
-    """Handle SIGINT even in a shell's background job, which starts with the signal ignored.
+def _restore_signals() -> None:
+    """Handle SIGINT even in a shell's background job, and SIGHUP even under nohup.
 
-    Child processes inherit an ignored signal, so tests could not stop them as Ctrl-C does.
+    Both start with the signal ignored. Child processes inherit that, so tests could not stop them with it.
     """
+    if signal.getsignal(signal.SIGHUP) is signal.SIG_IGN:
+        signal.signal(signal.SIGHUP, lambda *_: None)  # unlike SIG_IGN, a handler ends at exec
     if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
         signal.signal(signal.SIGINT, signal.default_int_handler)
 
@@ -153,7 +155,7 @@ def _configure_hypothesis(config: pytest.Config) -> None:
 
 
 def pytest_configure(config: pytest.Config) -> None:
-    _restore_sigint()
+    _restore_signals()
     _partition_ports()
     _partition_uploads()
     for plugin in ("tiers", "watchdog"):
