@@ -109,7 +109,7 @@ def majority(rig):
 
 
 def joint(rig):
-    """Cut commits that change three databases. With odd numbers, cut only the leader, and let the writer go on."""
+    """Cut commits that change three databases. With odd numbers, cut only the leader. The writer continues."""
     rig.start_nodes()
     for name in JOINT_DATABASES:
         rig.run_command("database", "create", name, *rig.cluster_options)

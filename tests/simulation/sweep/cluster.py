@@ -2,7 +2,7 @@
 
 The steps are those of the leader and of one follower. The events of a plan mean the following:
 
-- A commit reaches the leader at once. The procedure decides what it writes.
+- A commit reaches the leader immediately. The procedure decides what it writes.
 - A failure makes the log reject a proposal, or makes the disk or the store raise an error.
 - A restart ends the process of the node that is at the step. After a commit, it waits until that node has applied
   the commit, or the leader has refused it.

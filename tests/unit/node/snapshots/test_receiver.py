@@ -251,7 +251,7 @@ def test_a_fetch_can_be_cancelled_at_any_chunk(disk: ModelDisk, number: int) -> 
             try:
                 await fetching.fetch(source)
             finally:
-                assert disk.open_files() == 0, "the caller may start another fetch at once"
+                assert disk.open_files() == 0, "the caller may start another fetch immediately"
 
         task = asyncio.create_task(fetch())
 
