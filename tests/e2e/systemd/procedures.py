@@ -147,18 +147,18 @@ def pack(site: Site) -> None:
     set_option(machines, "upkeep-time", time.strftime('"%H:%M"', time.gmtime(started + 60)))
     set_option(machines, "pack-days", '"1s"')
     machines.run_as_admin(*read_blocks(OPERATIONS, "Change an option"))
-    wait_for_jobs(machines, started, *UPKEEP_JOBS)
+    # A job can become due while the rolling restart has stopped a node. Its retry must succeed.
+    wait_for_jobs(machines, started, *UPKEEP_JOBS, max_failures=1)
     blobs = export_blobs(machines)
     require(deleted not in blobs, "the pack has kept the deleted upload")
     require(blobs.issuperset(site.uploads.values()), "the pack has removed an upload")
     site.check()
 
 
-def wait_for_jobs(machines: Machines, since: float, *names: str) -> None:
+def wait_for_jobs(machines: Machines, since: float, *names: str, max_failures: int = 0) -> None:
     def have_succeeded() -> bool:
         jobs = {each["name"]: each for each in machines.read_status()["jobs"]}
-        # A job may fail once, because it can become due while a rolling restart has stopped a node.
-        require(all(each["failures"] < 2 for each in jobs.values()), f"a job has failed twice: {jobs}")
+        require(all(each["failures"] <= max_failures for each in jobs.values()), f"a job has failed: {jobs}")
         return all((jobs[name]["last_success"] or 0) > since for name in names)
 
     machines.wait_for(have_succeeded, f"the jobs {names}")

@@ -143,7 +143,8 @@ def test_the_printed_command_ends_the_report_of_an_embedded_database(
 
 def test_the_markers_of_release_0_7_0_can_be_removed(hosting: Hosting) -> None:
     cluster = hosting.storage().cluster
-    for location in "s3://bucket/old site", str(Path("own").resolve())[-91:], "an invalid location or key":
+    own = str(Path("own").resolve())[-91:]  # a subscription's name has at most 100 characters
+    for location in "s3://bucket/old site", own, "an invalid location or key":
         subscribe(cluster, f"{location} rejected", Z64, 3600)
         report_refusal(cluster, f"{location} rejected", Delay.LOCATION_REFUSED)
     assert back_up(hosting, "own", "--expect-every=1d")
