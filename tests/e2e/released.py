@@ -18,8 +18,8 @@ import pytest
 
 ROOT = Path(__file__).parents[2]
 DATA = ROOT / "tests" / "released"
-#: The commits of the first release, and of the previous release (0.6.0).
-OLDEST, PREVIOUS = "5f140a9", "386ac54f"
+#: The commits of the first release, and of the previous release (0.7.0).
+OLDEST, PREVIOUS = "5f140a9", "907b9368"
 
 
 @dataclass(frozen=True)

@@ -17,7 +17,7 @@ from tests.kubernetes.manual import ROOT
 
 NAME = f"docker.io/library/raftstorage:{SOFTWARE_VERSION}"
 #: The commit of the release from which the check `upgrade` starts, and the tag of its image.
-PREVIOUS, PREVIOUS_TAG = "386ac54f", "previous"
+PREVIOUS, PREVIOUS_TAG = "907b9368", "previous"
 PAUSE = "localhost/pause:1"
 PAUSES = """
 #include <signal.h>
