@@ -14,7 +14,7 @@ from raftstorage.ops.arguments.options import BackupLocation, ClusterTimeout, Js
 from raftstorage.ops.connect.storages import check_addresses
 from raftstorage.ops.output.errors import CommandError
 from raftstorage.ops.output.progress import track_bytes
-from raftstorage.ops.output.terminal import cli_command, echo, print_result, prompt
+from raftstorage.ops.output.terminal import PER_NODE, cli_command, echo, print_result, prompt
 from typer.core import TyperGroup
 
 
@@ -205,7 +205,7 @@ def try_(
         typer.Option("--all", help="Fail unless the backup was made with --all, which is otherwise detected."),
     ] = False,
     as_json: JsonOption = False,
-    wait_timeout: ClusterTimeout = 30.0,
+    wait_timeout: Annotated[ClusterTimeout, PER_NODE] = 30.0,
 ) -> None:
     """Test a backup: restore its latest state to a temporary directory, report the duration, and delete it.
 

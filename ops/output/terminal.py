@@ -42,7 +42,7 @@ _ERROR_HANDLER_NAME = "raftstorage.ascii_fallback"
 #: ASCII replacements for the symbols that commands print. Sparkline bars become digits for their heights.
 _ASCII_REPLACEMENTS = {NO_VALUE: "-", "✓": "+", **dict(zip("▁▂▃▄▅▆▇█", "12345678", strict=True))}
 
-#: Marks the --timeout of a command that reports silent nodes in its output, instead of waiting for the cluster.
+#: Marks the --timeout of a command that has a result even if no node responds, such as a list of silent nodes.
 PER_NODE = object()
 #: A command with a parameter of one of these names connects to nodes.
 _ADDRESS_PARAMETERS = frozenset({"addresses", "to", "from_", "target"})

@@ -11,6 +11,8 @@ import threading
 from contextlib import closing
 
 import pytest
+import ZODB
+from raftstorage.client import ClientStorage
 from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.node.rpc.server import Server
 from raftstorage.ops.admin import databases, members, polling
@@ -141,6 +143,13 @@ def test_a_command_does_not_start_once_its_storage_name_has_used_up_the_timeout(
 def test_a_command_that_reports_silent_nodes_starts_without_its_storage_name(stopped_uri, command):
     status, output = run(*command.split(), "--cluster", stopped_uri, timeout=0.1)
     assert (status, "cannot find out" in output, "unknown whether" in output) == (1, False, True), output
+
+
+def test_a_test_restore_runs_without_its_storage_name(stopped_uri, node, tmp_path):
+    with closing(ZODB.DB(ClientStorage(node.addresses))):  # this commits the root
+        assert run("backup", str(tmp_path), "--cluster", node.addresses)[0] == 0
+    status, output = run("backup", "try", str(tmp_path), "--cluster", stopped_uri, timeout=0.1)
+    assert (status, "last transaction" in output) == (1, True), output
 
 
 def test_status_denies_a_database_only_while_the_cluster_has_a_leader(tmp_path):
