@@ -7,7 +7,9 @@ sending.
     A replica is late if its recent delay is at least 0.1 s plus twice the delay of the best replica.
 
 The comparison keeps reads where they are if all replicas are distant or overloaded, because moving would only add
-load. Delays are counted in ticks of the client's timer, so a stall of the client is not held against a replica.
+load. The best replica's delay is the whole round trip of a slow ping, even if the replica keeps sending: on a slow
+link, its data also delays the other replicas' answers. Delays are counted in ticks of the client's timer, so a
+stall of the client is not held against a replica.
 """
 
 from __future__ import annotations
@@ -35,6 +37,23 @@ RECHECK_SECONDS = 1.0
 MAX_BURST_BYTES, BURST_MEMORY_SECONDS = 128 << 10, 600.0
 
 
+class _Samples:
+    """The durations that were recorded in the last BASELINE_SECONDS."""
+
+    def __init__(self) -> None:
+        self._samples: deque[tuple[float, int]] = deque()  # each time and duration that exceeds all later ones
+
+    def add(self, now: float, ticks: int) -> None:
+        while self._samples and self._samples[-1][1] <= ticks:
+            self._samples.pop()
+        self._samples.append((now, ticks))
+        while now - self._samples[0][0] > BASELINE_SECONDS:
+            self._samples.popleft()
+
+    def find_longest(self, since: float) -> int:
+        return next((ticks for at, ticks in self._samples if at >= since), 0)
+
+
 class _Delays:
     """The measurements of one connected replica, in ticks."""
 
@@ -46,8 +65,8 @@ class _Delays:
         self.longest = 0  # the longest silence since the ping
         self.presumed = 0  # the delay to assume until the ping is answered
         self.recent = 0  # the longest delay in the RECENT_SECONDS before the latest answer
-        # The time and the delay of each answered ping that was slower than all later pings.
-        self._samples: deque[tuple[float, int]] = deque()
+        self._round_trip = 0  # since the unanswered ping
+        self._delays, self._baselines = _Samples(), _Samples()  # of the answered pings
         self._response_count = self._partial_bytes = 0  # the replica's counters at the previous tick
         self.waited = 0  # since the ping, or since the replica last sent something
         self._quiet = 0  # since the replica last sent something
@@ -59,6 +78,7 @@ class _Delays:
 
     def tick(self, replica: Replica, now: float, *, is_awaited: bool) -> None:
         partial_bytes, self._quiet, self.waited = replica.partial_bytes(), self._quiet + 1, self.waited + 1
+        self._round_trip += self.is_pinged
         if now - self._gap_at > BURST_MEMORY_SECONDS:
             self._gap = 0
         is_burst = 0 < self._partial_bytes < partial_bytes <= self._partial_bytes + MAX_BURST_BYTES
@@ -74,16 +94,14 @@ class _Delays:
             self.longest = max(self.longest, self.silence)
 
     def record_answer(self, now: float) -> None:
-        while self._samples and self._samples[-1][1] <= self.longest:
-            self._samples.pop()
-        self._samples.append((now, self.longest))
-        while now - self._samples[0][0] > BASELINE_SECONDS:
-            self._samples.popleft()
-        self.recent = self.find_longest(now - RECENT_SECONDS)
-        self.is_pinged, self.silence, self.longest, self.presumed = False, 0, 0, 0
+        self._delays.add(now, self.longest)
+        self._baselines.add(now, self._round_trip if self._round_trip >= MIN_LATE_TICKS else self.longest)
+        self.recent = self._delays.find_longest(now - RECENT_SECONDS)
+        self.is_pinged, self.silence, self.longest, self.presumed, self._round_trip = False, 0, 0, 0, 0
 
-    def find_longest(self, since: float) -> int:
-        return next((delay for at, delay in self._samples if at >= since), 0)
+    def find_baseline(self, since: float) -> int:
+        """Return the delay with which the other replicas are compared, if this replica is the best."""
+        return max(self.current, self.recent, self._round_trip, self._baselines.find_longest(since))
 
 
 class LatenessMonitor:
@@ -154,7 +172,7 @@ class LatenessMonitor:
         """Apply the rule. A replica that takes no reads cannot be the best replica."""
         connected, since = self._list_connected(), self._clock() - BASELINE_SECONDS
         readers = (delays for replica, delays in connected if replica.weight and not replica.suspect)
-        best = min((max(each.current, each.recent, each.find_longest(since)) for each in readers), default=0)
+        best = min((each.find_baseline(since) for each in readers), default=0)
         self._limit = MIN_LATE_TICKS + LATE_FACTOR * best
         for replica, delays in connected:
             replica.is_late = max(delays.current, delays.recent) >= self._limit

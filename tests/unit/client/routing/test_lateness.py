@@ -295,6 +295,22 @@ def test_the_rule_adds_few_reads_and_pings_to_a_slow_cluster(kind, state):
     assert client.count("ping") / seconds < 25
 
 
+@pytest.mark.parametrize("queue_seconds", [0.15, 0.3, 1.0])
+def test_a_download_that_fills_the_clients_link_makes_no_other_replica_late(queue_seconds):
+    """Node a keeps sending, and every answer waits in the link's queue behind its data."""
+
+    def receive_data():
+        client.table.replicas["a"].response_count += 1
+        client.loop.call_later(0.01, receive_data)
+
+    client = Client()
+    for node in client.nodes.values():
+        node.round_trip = queue_seconds
+    receive_data()
+    client.repeat("small blob", 12)
+    assert not (client.repeats or client.list_late())
+
+
 def test_the_bursts_of_a_very_slow_link_are_no_silence_once_they_have_been_seen():
     client = Client()
     for node in client.nodes.values():
