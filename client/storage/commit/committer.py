@@ -293,8 +293,7 @@ class Committer:
         if active.conflict_oid is not None and self.uses_reservations and cluster.limits.reserves:
             ended_at = time.monotonic() if active.turn is None else active.committing_since
             objects, oid = active.list_contended_objects(), active.conflict_oid
-            deadline, has_resolver = time.monotonic() + cluster.wait_timeout, active.has_resolver(oid)
-            mergeable = [each for each in objects if active.can_merge(each, deadline)]
+            mergeable, has_resolver = list(filter(active.can_merge, objects)), active.has_resolver(oid)
             record_lost_attempt(cluster, objects, mergeable, oid, has_resolver, active.began_at, ended_at)
 
     def current_transaction(self) -> Any:

@@ -8,7 +8,6 @@ from __future__ import annotations
 import logging
 import os
 import sys
-import time
 from collections.abc import Callable, Iterable, MutableMapping, Sequence
 from contextlib import suppress
 from functools import cache
@@ -31,7 +30,7 @@ from raftstorage.client.zodb.pickles import dumps
 from raftstorage.proto import HISTORY_LEVEL, MAX_METADATA_BYTES, MAX_RESERVED_OIDS, PARTS_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.records import RecordClass, may_be_indexed, record_class
-from raftstorage.proto.tids import Z64
+from raftstorage.proto.tids import Z64, next_tid
 
 from ..blob_staging import PendingBlobs
 from ..errors import (
@@ -246,12 +245,12 @@ class ActiveTransaction:
                 del objects[oid]
         return objects
 
-    def can_merge(self, oid: bytes, deadline: float) -> bool:
+    def can_merge(self, oid: bytes) -> bool:
         """Return whether a conflict on `oid` might be merged, as far as this attempt shows.
 
         A vote stops at the first conflict that it cannot merge, so this tries the merge of any later conflict.
-        A merge may wait for a load, so none starts after `deadline`, in monotonic seconds. Call this after the
-        transaction has released its locks.
+        It does so only if the base revision needs no request, so that an abort never waits for the cluster. Call
+        this after the transaction has released its locks.
         """
         if oid == self.conflict_oid or oid in self._checks or not self.has_resolver(oid):
             return False
@@ -259,10 +258,11 @@ class ActiveTransaction:
             return True
         if not failure.data:  # the object was deleted, or is too large for the leader's response
             return False
-        if time.monotonic() >= deadline:
-            return False
+        storage, record = self.storage, self._unmerged.get(oid) or self.records[oid]
+        if storage.cluster.local_node is None and not storage.cache.has(oid, next_tid(record.base_serial or Z64)):
+            return True
         try:
-            self._merge(self._unmerged.get(oid) or self.records[oid], failure.serial, failure.data)
+            self._merge(record, failure.serial, failure.data)
         except Exception:  # no error may replace the transaction's ConflictError
             return False
         return True

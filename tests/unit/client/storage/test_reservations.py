@@ -7,7 +7,6 @@ import asyncio
 import contextlib
 import itertools
 import threading
-import time
 from concurrent.futures import ThreadPoolExecutor
 from unittest import mock
 
@@ -17,7 +16,7 @@ import ZODB
 from BTrees.Length import Length
 from BTrees.OOBTree import OOBTree
 from persistent.mapping import PersistentMapping
-from raftstorage.client import ClientDisconnected, ClientStorage, open_async
+from raftstorage.client import ClientStorage, open_async
 from raftstorage.client import open as open_database
 from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.client.objects.records.index_state import INDEX_MODULE
@@ -254,33 +253,22 @@ def test_a_first_retry_reserves_every_reported_conflict_that_does_not_merge(site
 
 
 @both_apis
-def test_an_outage_delays_the_abort_of_a_lost_attempt_by_one_timeout(site, api, monkeypatch):
-    """The merges of the trees s and t, which the abort tries, both have to load their base revision."""
-
-    def time_out(oid, serial):
-        loads.append(oid)
-        time.sleep(db.storage.cluster.wait_timeout)
-        raise ClientDisconnected("no replica responded")
-
-    def begin_outage(*arguments):
-        patch.setattr(db.storage.cluster, "wait_timeout", 0.05)
-        return merge(*arguments)
-
-    db, manager, loads = add_trees(site.open(api)), transaction.TransactionManager(), []
-    root, merge = connect(db, manager).root(), db.storage.tryToResolveConflict
+def test_the_abort_of_a_lost_attempt_loads_nothing(site, api, monkeypatch):
+    """The vote stops at the plain object a. The merges of the trees s and t would load their base revisions."""
+    db, manager = add_trees(site.open(api, cache_size=0)), transaction.TransactionManager()
+    root = connect(db, manager).root()
     for key in "ast":
         root[key]["n"] += 1
     with db.transaction() as connection:
         for key in "ast":
             connection.root()[key]["other"] = 5
-    with monkeypatch.context() as patch, pytest.raises(ConflictError):
-        patch.setattr(db.storage, "tryToResolveConflict", begin_outage)
-        patch.setattr(db.storage, "loadSerial", time_out)
+    monkeypatch.setattr(db.storage, "loadSerial", load := mock.Mock(wraps=db.storage.loadSerial))
+    with pytest.raises(ConflictError):
         manager.commit()
     manager.abort()
     manager.begin()
     manager.abort()
-    assert len(loads) <= 1
+    assert not load.called
 
 
 @both_apis

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 import sys
 import threading
 from contextlib import nullcontext
@@ -278,9 +277,9 @@ def test_a_retry_reserves_the_existing_objects_that_can_lose_a_conflict(monkeypa
     assert active.conflict_oid == b"" and active.list_contended_objects() == contended
     assert active.list_existing_objects() == contended | {counter: True}
     assert list(filter(active.has_resolver, oids)) == [counter, checked, merging]
-    assert [oid for oid in oids if active.can_merge(oid, math.inf)] == [counter, merging]
+    assert list(filter(active.can_merge, oids)) == [counter, merging]
     active.mark_conflict(counter)
-    assert counter in active.list_contended_objects() and not active.can_merge(counter, math.inf)
+    assert counter in active.list_contended_objects() and not active.can_merge(counter)
     monkeypatch.setattr(tpc, "MAX_RESERVED_OIDS", 1)
     active.mark_conflict(read)
     assert active.list_existing_objects() == {read: False}
