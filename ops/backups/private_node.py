@@ -130,6 +130,7 @@ def _create_socket_directory(fallback: Path) -> tempfile.TemporaryDirectory[str]
     The temporary directory is preferred, because the target's file system may not support sockets.
     """
     try:
-        return tempfile.TemporaryDirectory(prefix="raftstorage-")
+        parent = "/tmp" if "," in tempfile.gettempdir() else None  # noqa: S108 - a comma would split the address
+        return tempfile.TemporaryDirectory(prefix="raftstorage-", dir=parent)
     except OSError:  # as in a container with a read-only root
         return tempfile.TemporaryDirectory(dir=fallback)

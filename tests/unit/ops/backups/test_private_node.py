@@ -121,6 +121,13 @@ def test_only_this_user_can_reach_the_node(tmp_path, temporary, has_temporary_di
     assert not socket.parent.exists()
 
 
+def test_temporary_directory_may_have_a_comma(tmp_path, monkeypatch):
+    (temporary := tmp_path / "os=linux,python=3.11").mkdir()
+    monkeypatch.setattr(tempfile, "tempdir", str(temporary))
+    with PrivateNode(temporary / "node", SECONDS) as node:
+        assert [each.name for each in node.catalog.create(["shop"]).databases] == ["1", "shop"]
+
+
 def test_node_that_cannot_start_gives_its_reason(tmp_path):
     (tmp_path / "file").touch()
     with pytest.raises(BackupError, match=r"(?s)exit code 1.*file/node"), PrivateNode(tmp_path / "file/node", 1):
