@@ -8,6 +8,7 @@ from __future__ import annotations
 import ipaddress
 import logging
 import ssl
+import time
 from contextvars import ContextVar
 from pathlib import Path
 from typing import Any
@@ -19,7 +20,7 @@ from raftstorage.node.options import NodeOptions
 from raftstorage.node.rpc.auth import Authorizer, TokenFile
 from raftstorage.node.rpc.limits import message_limit
 from raftstorage.node.rpc.server import Server
-from raftstorage.node.rpc.x509 import ClientCertificate, RevocationList
+from raftstorage.node.rpc.x509 import ClientCertificate, RevocationList, count_passed_validity_bounds
 from raftstorage.proto.addresses import partition_address
 from raftstorage.proto.transport.tls import (
     GUEST_CERTIFICATE,
@@ -39,6 +40,8 @@ log = logging.getLogger(__name__)
 MAX_SHOWN_CALLERS = 5
 #: Limits on connections and request size for the health port, which is unauthenticated.
 MAX_PROBE_CONNECTIONS, MAX_PROBE_BYTES = 100, 4096
+#: The node verifies its unchanged certificate again after this time, in case a file could not be read or parsed.
+REVERIFY_SECONDS = 600.0
 
 
 class Security:
@@ -86,6 +89,9 @@ class Security:
         self._probes = probes
         self._revoked = None if files is None else RevocationList(files.crl)
         self._authorizer = Authorizer(self._tokens, plain=plain, revoked=self._revoked)
+        # The latest result of `find_certificate_problem`, and the state of the files and the clock that it is for.
+        self._certificate_problem = ""
+        self._verified_state: object = None
         if self._is_exposed:
             log.warning("%s", EXPOSED_PORT_WARNING)
         if problem := self.find_certificate_problem() or self._find_missing_host():
@@ -146,8 +152,21 @@ class Security:
         return self._authorizer.list_client_certificates()
 
     def find_certificate_problem(self) -> str:
-        """Return why others will reject this node's certificate, with advice, or "" if no reason is known."""
-        if self.files is not None and (reason := diagnose_own_certificate(self.files, as_server=True)):
+        """Return why others will reject this node's certificate, with advice, or "" if no reason is known.
+
+        Verifying takes several TLS handshakes, which block the event loop. The result is therefore reused until a
+        file changes, or a certificate becomes valid or expires.
+        """
+        if self.files is None:
+            return ""
+        now = time.time()
+        state = self.files.signature(), count_passed_validity_bounds(self.files, now), now // REVERIFY_SECONDS
+        if state != self._verified_state:
+            self._certificate_problem, self._verified_state = self._verify_certificate(self.files), state
+        return self._certificate_problem
+
+    def _verify_certificate(self, files: TlsFiles) -> str:
+        if reason := diagnose_own_certificate(files, as_server=True):
             statement = f"nodes and clients will reject this node's certificate ({reason})"
             return format_problem(statement, "issue a new certificate for the node")
         return self._find_missing_host() if self._has_peers else ""

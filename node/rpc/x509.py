@@ -10,6 +10,7 @@ and is trusted in the same way, so its signature is not checked.
 from __future__ import annotations
 
 import logging
+from contextlib import suppress
 from functools import lru_cache
 from pathlib import Path
 from typing import NamedTuple
@@ -146,6 +147,28 @@ def _earliest_expiry(files: TlsFiles, _state: object) -> Validity:
         others += sorted(issuers, key=lambda each: validity(each).end)[-1:]  # one valid CA is enough
     found = [validity(own), *(validity(each, is_ca=True) for each in others)]
     return min(found, key=lambda each: each.end)
+
+
+def count_passed_validity_bounds(files: TlsFiles, now: float) -> int:
+    """Count how often a certificate in `files` has become valid or has expired by the Unix time `now`.
+
+    While the files and this count stay the same, so does the result of verifying the node's certificate.
+    """
+    return sum(bound < now for bound in _list_validity_bounds(files, files.signature()))
+
+
+@lru_cache(maxsize=1)
+def _list_validity_bounds(files: TlsFiles, _state: object) -> tuple[float, ...]:
+    """Return the starts and ends of the certificates' validity. Skips unreadable files and certificates."""
+    bounds: list[float] = []
+    for path in filter(None, (files.certificate, files.ca)):
+        with suppress(OSError):
+            for certificate in pem_blocks(path.read_bytes(), "CERTIFICATE"):
+                with suppress(ValueError):
+                    found = validity(certificate)
+                    # OpenSSL versions differ in whether the second that `end` names is still valid.
+                    bounds += found.begin, found.end, found.end + 1
+    return tuple(bounds)
 
 
 def _certificates(content: bytes) -> list[str]:

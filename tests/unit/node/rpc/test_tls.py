@@ -3,13 +3,19 @@
 from __future__ import annotations
 
 import logging
+import math
+import time
 from copy import copy
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from raftstorage.node.main import EXIT_OPTIONS, main
 from raftstorage.node.options import NodeOptions, OptionError
-from raftstorage.node.rpc.tls import EXPOSED_PORT_WARNING, Security
+from raftstorage.node.rpc.tls import EXPOSED_PORT_WARNING, REVERIFY_SECONDS, Security
+from raftstorage.proto.transport.tls import TlsFiles
+
+from tests.support.certificates import DAY, Authority
 
 
 @pytest.mark.parametrize(
@@ -29,6 +35,34 @@ def test_an_unintentionally_exposed_port_is_reported(
     security = Security.from_options(NodeOptions(0, tmp_path, listen=address, alone=True, insecure=insecure))
     assert (security.problems(), security.access) == (problems, None)
     assert [each.getMessage() for each in caplog.records] == problems
+
+
+@pytest.mark.parametrize(
+    ("begins", "ends", "ca_ends", "reverify_seconds", "is_verified_again"),
+    [
+        pytest.param(-1, 30, 30, math.inf, False, id="nothing changes"),
+        pytest.param(-1, 1, 30, math.inf, True, id="the certificate expires"),
+        pytest.param(1, 30, 30, math.inf, True, id="the certificate becomes valid"),
+        pytest.param(-1, 30, 1, math.inf, True, id="the CA expires"),
+        pytest.param(-1, 30, 30, REVERIFY_SECONDS, True, id="the result is old"),
+    ],
+)
+def test_status_verifies_unchanged_files_again_only_if_the_result_may_differ(
+    tmp_path, monkeypatch, begins, ends, ca_ends, reverify_seconds, is_verified_again
+):
+    """Two days pass. The clock is a mock, and so is the later handshake, because OpenSSL reads the real clock."""
+    clock, handshake = Mock(), Mock(return_value="certificate has expired")
+    clock.time.return_value = time.time()
+    monkeypatch.setattr("raftstorage.node.rpc.tls.time", clock)
+    monkeypatch.setattr("raftstorage.node.rpc.tls.REVERIFY_SECONDS", reverify_seconds)
+    directory = Authority(ends=ca_ends).issue(tmp_path, "peer", begins=begins, ends=ends)
+    security = Security(TlsFiles.from_directory(directory), host="localhost", has_peers=True)
+    monkeypatch.setattr("raftstorage.proto.transport.tls.verify_in_memory", handshake)
+    assert len(security.problems()) == (begins > 0) and not handshake.called
+    clock.time.return_value += 2 * DAY.total_seconds()
+    for _ in range(3):
+        assert any("has expired" in each for each in security.problems()) == is_verified_again
+    assert handshake.call_count == is_verified_again
 
 
 def test_options_that_need_tls(tmp_path: Path) -> None:
