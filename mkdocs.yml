@@ -41,7 +41,6 @@ nav:
       - Using ZODB and Zope: guide/zodb.md
       - Using Plone: guide/plone.md
       - Moving a Plone site: guide/moving-plone.md
-      - Moving a ZEO site to a cluster: guide/from-zeo.md
       - Migrating from FileStorage, ZEO or RelStorage: guide/migrating.md
   - Operations guide:
       - Operating with systemd: operations/systemd-operations.md

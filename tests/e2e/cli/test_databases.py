@@ -23,7 +23,7 @@ from werkzeug.test import Client
 
 from tests.support.commands import COMMAND, ForkedCluster, ForkedProcess
 
-MANUAL = Path(__file__).parents[3] / "docs" / "guide" / "from-zeo.md"
+MANUAL = Path(__file__).parents[3] / "docs" / "guide" / "moving-plone.md"
 
 
 def run(*args: str, status: int = 0, reply: str | None = None) -> str:
@@ -169,7 +169,8 @@ def test_the_manual_moves_a_site_with_a_mounted_catalog_and_back(
     for name, options in storages.items():
         with closing(ZODB.DB(f"{name}.fs", **options)) as db, db.transaction() as connection:
             connection.root()["note"] = name
-    text = re.sub(r"node-1:7441[\w:,-]*", nodes, MANUAL.read_text()).replace("$INSTANCE", str(tmp_path))
+    recipe = MANUAL.read_text().split("\n## Sites with mounted databases\n")[1].split("\n## ")[0]
+    text = re.sub(r"node-1:7441[\w:,-]*", nodes, recipe).replace("$INSTANCE", str(tmp_path))
     there, back = (re.findall(r"^ *raftstorage (.*)", part, re.MULTILINE) for part in text.split("## Go back"))
     for command in there:
         run(*shlex.split(command))
