@@ -1,14 +1,32 @@
 """Requests and bytes a day of an encrypted `backup --all --follow`: `python -m tests.bench.backup_traffic`.
 
 The job runs against a mock S3 bucket under a mock clock. Each row is scaled from a sample of passes, five seconds
-apart, on a backup that is a month old. The weekly test restore is not included.
+apart, on a backup that is a month old. Deletions are left out, because S3 does not bill them. With `--passes 120`:
 
-A sample misses the merges of large segments, and their verification. The next lines count those over several days,
-with one pass per ten minutes, and with all sizes divided by 100. Add them to a row in proportion to its commits.
+    Commits                        LIST      PUT   GET and HEAD   Downloads   Uploads
+    None                          1,200    2,900         23,000      0.3 GB      6 MB
+    500 bytes every 5 s           2,900   86,000         91,000      1.3 GB    1.3 GB
+    100 MB a day, spread evenly   2,900   81,000         88,000      1.5 GB    1.0 GB
+
+Each further database adds at most its own row, and a longer `--every` reduces the requests. The rows omit blobs,
+which are uploaded once, and the weekly test restore, which reads the latest state.
+
+A sample also misses the merges of large segments, and their verification. The program counts those over several
+days, with one pass per ten minutes, and with all sizes divided by 100. In five such days, they download 7 to 12
+times the size of the commits.
 
 The second table counts the daily check, the daily `backup prune`, and the job's merges and cleanups between two
-prunes. A backup of 2 MB with scaled-down limits stands for one of 2 GB. It gains 1% a day, and is never packed.
-Downloads and uploads are percentages of the size of all segments.
+prunes. An unencrypted backup of 2 MB, with scaled-down limits and no blobs, stands for one of 2 GB. It gains 1% a
+day, and is never packed. The program prints bytes as percentages of the size of all segments. Here, they are
+rounded multiples:
+
+    Daily task                                      LIST   PUT   GET and HEAD   Downloads   Uploads
+    Check                                              1     0             22         1 x         0
+    Prune to 7d,4w,12m                                15     4            125         1 x         0
+    Prune to 7d, which rewrites all records           15     4            105         3 x       1 x
+    The cleanup's verification after that rewrite                                     1 x
+
+At full size, segments also take one GET per 8 MiB, and both tasks list the blobs.
 """
 
 from __future__ import annotations
