@@ -172,20 +172,22 @@ class ZoneStatus(_message.Message):
     def __init__(self, zone: _Optional[str] = ..., leader_zone: _Optional[str] = ..., obstacle: _Optional[_Union[ZoneStatus.Obstacle, str]] = ..., node_id: _Optional[int] = ..., seconds: _Optional[float] = ...) -> None: ...
 
 class Installation(_message.Message):
-    __slots__ = ("helm_release", "without_backup", "separate_jobs", "never_succeeded", "unsaved", "unpacked")
+    __slots__ = ("helm_release", "without_backup", "separate_jobs", "never_succeeded", "unsaved", "unpacked", "machine")
     HELM_RELEASE_FIELD_NUMBER: _ClassVar[int]
     WITHOUT_BACKUP_FIELD_NUMBER: _ClassVar[int]
     SEPARATE_JOBS_FIELD_NUMBER: _ClassVar[int]
     NEVER_SUCCEEDED_FIELD_NUMBER: _ClassVar[int]
     UNSAVED_FIELD_NUMBER: _ClassVar[int]
     UNPACKED_FIELD_NUMBER: _ClassVar[int]
+    MACHINE_FIELD_NUMBER: _ClassVar[int]
     helm_release: str
     without_backup: bool
     separate_jobs: _containers.RepeatedScalarFieldContainer[str]
     never_succeeded: _containers.RepeatedScalarFieldContainer[str]
     unsaved: _containers.RepeatedScalarFieldContainer[str]
     unpacked: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, helm_release: _Optional[str] = ..., without_backup: _Optional[bool] = ..., separate_jobs: _Optional[_Iterable[str]] = ..., never_succeeded: _Optional[_Iterable[str]] = ..., unsaved: _Optional[_Iterable[str]] = ..., unpacked: _Optional[_Iterable[str]] = ...) -> None: ...
+    machine: str
+    def __init__(self, helm_release: _Optional[str] = ..., without_backup: _Optional[bool] = ..., separate_jobs: _Optional[_Iterable[str]] = ..., never_succeeded: _Optional[_Iterable[str]] = ..., unsaved: _Optional[_Iterable[str]] = ..., unpacked: _Optional[_Iterable[str]] = ..., machine: _Optional[str] = ...) -> None: ...
 
 class UpkeepStatus(_message.Message):
     __slots__ = ("settings", "state", "unpacked", "uncollected", "unwritable")

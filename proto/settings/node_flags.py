@@ -266,6 +266,9 @@ class NodeConfig:
         Group.CLUSTER, "NAME", "",
         "Keep the leader in this --zone while a voter there is healthy. Give all voters the same value.",
     )
+    machine: str = _option(
+        Group.PROGRAMS, "NAME", "", "This node's machine, so that `status` reports voters that share one."
+    )
 
 
 @dataclass(frozen=True)

@@ -178,14 +178,20 @@ def _redact(status: NodeStatus) -> NodeStatus:
         reply.tier.problem = reply.tier.problem and "run `raftstorage status` for details"
     if reply.installation.helm_release:  # the pods' addresses follow from it
         reply.installation.helm_release = "NAMESPACE/RELEASE"
+    if reply.installation.machine:  # a machine's name may contain its address
+        reply.installation.machine = _pseudonym(reply.installation.machine)
     for job in reply.upkeep.state.jobs:
         job.location, job.last_error = "", job.last_error and "run `raftstorage status` for details"
     for settings in (reply.upkeep.settings, *reply.upkeep.state.members.values()):
         for option, value in list(settings.options.items()):
-            # A keyed hash shows which values differ, without revealing a location.
-            settings.options[option] = "value " + hmac.digest(_REDACTION_KEY, value.encode(), "sha256")[:3].hex()
+            settings.options[option] = f"value {_pseudonym(value)}"
     for copy in chain(reply.copies, *(each.copies for each in reply.databases)):
         # The name may reveal the address of a backup or site. Its prefix distinguishes the two.
         copy.name = SITE_SUBSCRIBER_PREFIX if copy.name.startswith(SITE_SUBSCRIBER_PREFIX) else ""
         copy.problem = copy.problem and "run `raftstorage status` for details"
     return replace(status, address="", reply=reply, node_id=reply.node_id)
+
+
+def _pseudonym(value: str) -> str:
+    """Return a keyed hash, which shows whether two values differ without revealing them."""
+    return hmac.digest(_REDACTION_KEY, value.encode(), "sha256")[:3].hex()

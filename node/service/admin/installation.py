@@ -43,6 +43,7 @@ def describe_installation(options: NodeOptions, databases: Databases, *, follows
 
     return Installation(
         helm_release=options.helm_release,
+        machine=options.machine,
         without_backup=options.without_backup,
         separate_jobs=separate_jobs,
         never_succeeded=never_succeeded,

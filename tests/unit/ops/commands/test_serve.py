@@ -14,7 +14,7 @@ from typer.testing import CliRunner
 
 TUNING = """--tick-ms --election-ticks --lease-ms --max-reservation-ms --log-keep-mib --log-keep-seconds
 --snapshot-mib-per-second --join-seconds --upkeep-memory-bytes"""
-FOR_PROGRAMS = "--ready --alone --ask --cluster-id --helm-release --restore-source"
+FOR_PROGRAMS = "--ready --alone --ask --cluster-id --helm-release --restore-source --machine"
 
 
 def listed_flags(text: str) -> set[str]:
