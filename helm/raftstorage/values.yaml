@@ -157,8 +157,10 @@ nodeSelector: {}                 # node selector of all pods
 tolerations: []                  # tolerations of all pods
 priorityClassName: ""            # priority class of the nodes' pods
 affinity: {}                     # affinity of the nodes' pods; empty prefers one node per machine
+# Never run two voters on one machine, in addition to `affinity`. A voter without a machine of its own stays Pending.
+separateMachines: false
 topologySpreadConstraints: []    # spread of the nodes' pods; empty prefers an even spread across zones
-leaderZone: ""                   # zone in which to keep the leader; empty lets it stay in any zone
+leaderZone: ""                   # zone in which to keep the leader, or empty for any; requires Kubernetes 1.35
 
 # Rejects `kubectl scale` to fewer voters, and explains how to scale down safely. Requires Kubernetes 1.30 and
 # permission for Helm to create a ValidatingAdmissionPolicy, which is cluster-scoped.

@@ -122,6 +122,8 @@ def environment(manifests: Manifests, stateful: dict[str, Any], ordinal: int, ip
             value = f"{stateful['metadata']['name']}-{ordinal}"
         elif source == {"fieldRef": {"fieldPath": "status.podIP"}}:
             value = ip
+        elif source == {"fieldRef": {"fieldPath": "spec.nodeName"}}:
+            value = f"machine-{ordinal}"
         else:  # a missing label gives an empty value
             (label,) = re.findall(r"^metadata\.labels\['(.+)'\]$", source["fieldRef"]["fieldPath"])
             value = stateful["spec"]["template"]["metadata"]["labels"].get(label, "")

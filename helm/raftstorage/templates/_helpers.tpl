@@ -384,7 +384,27 @@ tolerations:
 {{- end -}}
 {{- end -}}
 
-{{/* A Deployment `name` of one pod with the spec `pod`. With `recreate`, the old pod exits before the new pod starts. */}}
+{{/* The user's tolerations, and short ones for a machine that has failed, on which Kubernetes would otherwise leave a
+     pod for five more minutes. A taint that the user tolerates keeps the user's time. */}}
+{{- define "raftstorage.shortTolerations" -}}
+{{- $tolerations := .Values.tolerations | default list -}}
+{{- range $taint := list "node.kubernetes.io/unreachable" "node.kubernetes.io/not-ready" -}}
+{{- $isTolerated := false -}}
+{{- range $.Values.tolerations -}}
+{{- if and (eq (.key | default $taint) $taint) (eq (.effect | default "NoExecute") "NoExecute") -}}
+{{- $isTolerated = true -}}
+{{- end -}}
+{{- end -}}
+{{- if not $isTolerated -}}
+{{- $tolerations = append $tolerations (dict "key" $taint "operator" "Exists" "effect" "NoExecute" "tolerationSeconds" 10) -}}
+{{- end -}}
+{{- end -}}
+{{- toYaml $tolerations -}}
+{{- end -}}
+
+{{/* A Deployment `name` of one pod with the spec `pod`. The pod is replaced soon after its machine has failed, and a
+     rollout does not wait for it there. The old pod may still be running beyond a partition, so its command must be safe
+     to run twice. With `recreate`, a rollout waits until the old pod has exited. */}}
 {{- define "raftstorage.deployment" -}}
 {{- /* Use a different name label from the nodes, so that their selectors do not match this pod. */ -}}
 {{- $own := dict "app.kubernetes.io/name" (printf "%s-%s" (include "raftstorage.name" .root) .name) -}}
@@ -401,6 +421,9 @@ spec:
   replicas: 1
   {{- if .recreate }}
   strategy: {type: Recreate}
+  {{- else }}
+  {{- /* Set both fields. Helm removes only the fields that it has set, and Kubernetes refuses Recreate with either. */}}
+  strategy: {type: RollingUpdate, rollingUpdate: {maxSurge: 0, maxUnavailable: 1}}
   {{- end }}
   selector:
     matchLabels:
@@ -410,7 +433,9 @@ spec:
     metadata:
       {{- include "raftstorage.taskMetadata" (dict "root" .root "name" .name "labels" $own "annotations" $local) | nindent 6 }}
     spec:
-      {{- toYaml .pod | nindent 6 }}
+      {{- omit .pod "tolerations" | toYaml | nindent 6 }}
+      tolerations:
+        {{- include "raftstorage.shortTolerations" .root | nindent 8 }}
 {{- end -}}
 
 {{/* The write service and all voters. A DNS cache may still have outdated answers for the names of new pods. */}}

@@ -3,6 +3,7 @@
      set:  name, service, replicas, annotations, readWeight, and
            selector: the labels that select its pods
            identity: shell code that derives the node's options from $ordinal
+           separateMachines: never schedule two of its pods on one machine
            disposable: delete a pod's volume when the set is scaled down
      own:  values that override the chart-wide values */}}
 {{- define "raftstorage.statefulset" -}}
@@ -173,6 +174,11 @@ spec:
               valueFrom:
                 fieldRef:
                   fieldPath: status.podIP
+            # `status` reports voters that share a machine. Images up to 0.8.0 ignore the variable.
+            - name: RAFTSTORAGE_NODE_MACHINE
+              valueFrom:
+                fieldRef:
+                  fieldPath: spec.nodeName
             # `status` reports the jobs that do not work, with advice for this release. Older images ignore both.
             - name: RAFTSTORAGE_NODE_HELM_RELEASE
               value: {{ printf "%s/%s" .Release.Namespace .Release.Name | quote }}
@@ -281,18 +287,7 @@ spec:
         {{- toYaml . | nindent 8 }}
         {{- end }}
       affinity:
-        {{- with $own.affinity | default .Values.affinity }}
-        {{- toYaml . | nindent 8 }}
-        {{- else }}
-        podAntiAffinity:
-          preferredDuringSchedulingIgnoredDuringExecution:
-            - weight: 100
-              podAffinityTerm:
-                topologyKey: kubernetes.io/hostname
-                labelSelector:
-                  matchLabels:
-                    {{- toYaml $set.selector | nindent 20 }}
-        {{- end }}
+        {{- include "raftstorage.affinity" (dict "given" ($own.affinity | default .Values.affinity) "set" $set) | nindent 8 }}
       topologySpreadConstraints:
         {{- with $own.topologySpreadConstraints | default .Values.topologySpreadConstraints }}
         {{- toYaml . | nindent 8 }}
@@ -331,4 +326,19 @@ spec:
           requests:
             storage: {{ $size | quote }}
 {{- end }}
+{{- end }}
+
+{{/* The affinity of the pods of `set`. It is the user's affinity `given`, or else a preference for separate machines.
+     With `set.separateMachines`, it also requires separate machines. */}}
+{{- define "raftstorage.affinity" -}}
+{{- $apart := dict "topologyKey" "kubernetes.io/hostname" "labelSelector" (dict "matchLabels" .set.selector) -}}
+{{- $preference := dict "preferredDuringSchedulingIgnoredDuringExecution" (list (dict "weight" 100 "podAffinityTerm" $apart)) -}}
+{{- /* Change a copy, because the voters and the read replicas may be given the same value. */ -}}
+{{- $affinity := .given | default (dict "podAntiAffinity" $preference) | deepCopy -}}
+{{- if .set.separateMachines -}}
+{{- $rules := $affinity.podAntiAffinity | default dict -}}
+{{- $required := append ($rules.requiredDuringSchedulingIgnoredDuringExecution | default list) $apart -}}
+{{- $_ := set $affinity "podAntiAffinity" (set $rules "requiredDuringSchedulingIgnoredDuringExecution" $required) -}}
+{{- end -}}
+{{- toYaml $affinity -}}
 {{- end }}

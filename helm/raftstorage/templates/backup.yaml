@@ -10,8 +10,8 @@
 ---
 {{- if $backup.follow }}
 {{- $pod := include "raftstorage.backupPod" (dict "root" . "name" "backup" "args" (append $args "--follow") "restart" "Always") | fromYaml }}
-{{- /* Recreate the pod, because the old pod may hold the volume that the new one needs. */}}
-{{ include "raftstorage.deployment" (dict "root" . "name" "backup" "pod" $pod "recreate" true) }}
+{{- /* Two jobs may write to one backup, but the old pod may hold a volume that the new pod needs. */}}
+{{ include "raftstorage.deployment" (dict "root" . "name" "backup" "pod" $pod "recreate" $backup.volume) }}
 {{- else }}
 {{- $schedule := $backup.schedule | default "17 * * * *" }}
 {{- include "raftstorage.backupJob" (dict "root" . "name" "backup" "schedule" $schedule "args" $args) }}

@@ -24,6 +24,6 @@
 {{ include "raftstorage.storeAccount" (dict "root" . "name" "node" "values" (dict "serviceAccount" $store.readerServiceAccount)) }}
 ---
 {{- end }}
-# Moves old blobs to the blob store. A new offloader fences the previous offloader, so the two must not overlap.
-{{ include "raftstorage.deployment" (dict "root" . "name" "offloader" "pod" $pod "recreate" true) }}
+# Moves old blobs to the blob store. A new offloader fences the previous offloader, which can then mark no blob.
+{{ include "raftstorage.deployment" (dict "root" . "name" "offloader" "pod" $pod) }}
 {{- end }}

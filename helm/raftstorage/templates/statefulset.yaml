@@ -33,5 +33,6 @@ fi
       "raftstorage/founders" (toString $founders)
       "raftstorage/replicas" (toString (int .Values.replicaCount)))
     "selector" (include "raftstorage.selector" . | fromYaml)
+    "separateMachines" .Values.separateMachines
     "identity" (include "raftstorage.identity" .)
 )) }}

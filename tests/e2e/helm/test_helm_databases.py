@@ -85,7 +85,6 @@ def test_commands_accept_the_charts_options(helm: str, values: list[str]) -> Non
 def test_nodes_get_only_the_read_credentials_of_the_blob_store(helm: str) -> None:
     manifests = parse(template(helm, MATRIX["tiered"]))
     deployment = manifests["Deployment", f"{NAME}-offloader"]["spec"]
-    assert deployment["strategy"] == {"type": "Recreate"}
     nodes = [stateful_set(manifests, replicas=each)["spec"]["template"]["spec"] for each in (False, True)]
     assert all("--blob-store=s3://bucket/blobs" in command(pod) for pod in nodes)
     offloader = deployment["template"]["spec"]

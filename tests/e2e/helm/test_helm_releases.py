@@ -99,7 +99,14 @@ def test_volumes_can_be_grown_as_instructed(helm: str) -> None:
 def test_reused_values_of_an_older_chart_leave_the_pods_as_they_are(helm: str, tmp_path: Path) -> None:
     older = shutil.copytree(CHART, tmp_path / "chart")
     defaults = yaml.safe_load((older / "values.yaml").read_text())
-    for name in ("podSecurityContext", "securityContext", "readReplicas", "networkPolicy", "drill"):
+    for name in (
+        "podSecurityContext",
+        "securityContext",
+        "readReplicas",
+        "networkPolicy",
+        "drill",
+        "separateMachines",
+    ):
         del defaults[name]
     defaults["metrics"] = {"serviceMonitor": defaults["metrics"]["serviceMonitor"]}
     (older / "values.yaml").write_text(yaml.safe_dump(defaults))
