@@ -1,17 +1,12 @@
 #!/bin/sh
 # Makes a generated Plone instance take its database from RAFTSTORAGE_URI, and adds the reservation filter.
 # Each edited file is kept as FILE.orig, and each setting of the old storage that no longer applies is named.
+# Running the script again is safe, and repairs an instance that an earlier release's script edited.
 # Usage: sh use-raftstorage.sh INSTANCE_DIRECTORY
 set -eu
 cd "$1"
 storage='%include package:raftstorage.client:zope.conf'
 filter='egg:raftstorage#reservations'
-
-# edit FILE TEXT SCRIPT: runs a sed script, unless FILE already contains TEXT. Fails if TEXT is missing afterwards.
-edit() {
-    grep -qF "$2" "$1" || sed -i.orig "$3" "$1"
-    grep -qF "$2" "$1" || { echo "cannot add '$2' to $PWD/$1, which has an unknown layout: add it by hand" >&2; exit 1; }
-}
 
 # Replaces the storage's section in <zodb_db main>. A wrapper, such as <zlibstorage>, stays around the new storage.
 edited=$(STORAGE=$storage awk '
@@ -56,25 +51,72 @@ if [ "$edited" != "$(cat etc/zope.conf)" ]; then
     printf '%s\n' "$edited" >etc/zope.conf
 fi
 
-edit etc/zope.ini "$filter" "s/^\( *\)zope\$/\1$filter\\
-&/"
+grep -qF "$filter" etc/zope.ini || sed -i.orig "s/^\( *\)zope\$/\1$filter\\
+&/" etc/zope.ini
+grep -qF "$filter" etc/zope.ini || {
+    echo "cannot add '$filter' to $PWD/etc/zope.ini, which has an unknown layout: add it by hand" >&2
+    exit 1
+}
 
-# The official images use zope.conf only if none of the storages' addresses is set.
-if [ -f docker-entrypoint.sh ]; then
-    edit docker-entrypoint.sh RAFTSTORAGE_URI '1a\
-if [[ -v RAFTSTORAGE_URI ]]; then\
-  for name in ${!ZEO_@} ${!RELSTORAGE_@} ${!ZODB_PGJSONB_@}; do\
-    case "$name=${!name,,}" in\
-      *_READ_ONLY=true | *_READ_ONLY=yes | *_READ_ONLY=on) parameter=read_only=true ;;\
-      *_PACK_GC=false | *_PACK_GC=no | *_PACK_GC=off) parameter=pack_gc=false ;;\
-      *) echo "$name is ignored, because RAFTSTORAGE_URI is set" >&2; continue ;;\
-    esac\
-    case $RAFTSTORAGE_URI in\
-      "" | *[?\\&]"${parameter%=*}"=*) ;;\
-      *\\?*) RAFTSTORAGE_URI+="&$parameter" ;;\
-      *) RAFTSTORAGE_URI+="?$parameter" ;;\
-    esac\
-  done\
-  unset ZEO_ADDRESS RELSTORAGE_DSN ZODB_PGJSONB_DSN\
-fi'
+# The rest applies only to the official images.
+[ -f docker-entrypoint.sh ] || exit 0
+grep -qF RAFTSTORAGE_URI docker-entrypoint.sh || cp -p docker-entrypoint.sh docker-entrypoint.sh.orig
+
+# prepend TEXT: inserts the standard input after the entry point's first line, unless the file already contains TEXT.
+prepend() {
+    grep -qF "$1" docker-entrypoint.sh && return
+    edited=$(head -n 1 docker-entrypoint.sh && cat && tail -n +2 docker-entrypoint.sh)
+    printf '%s\n' "$edited" >docker-entrypoint.sh
+}
+
+# The images use zope.conf only if none of the storages' addresses is set.
+prepend 'is ignored, because RAFTSTORAGE_URI is set' <<'END'
+if [[ -v RAFTSTORAGE_URI ]]; then
+  for name in ${!ZEO_@} ${!RELSTORAGE_@} ${!ZODB_PGJSONB_@}; do
+    case "$name=${!name,,}" in
+      *_READ_ONLY=true | *_READ_ONLY=yes | *_READ_ONLY=on) parameter=read_only=true ;;
+      *_PACK_GC=false | *_PACK_GC=no | *_PACK_GC=off) parameter=pack_gc=false ;;
+      *) echo "$name is ignored, because RAFTSTORAGE_URI is set" >&2; continue ;;
+    esac
+    case $RAFTSTORAGE_URI in
+      "" | *[?\&]"${parameter%=*}"=*) ;;
+      *\?*) RAFTSTORAGE_URI+="&$parameter" ;;
+      *) RAFTSTORAGE_URI+="?$parameter" ;;
+    esac
+  done
+  unset ZEO_ADDRESS RELSTORAGE_DSN ZODB_PGJSONB_DSN
 fi
+END
+
+# Without those addresses, the images' `pack` ignores its options and removes all history, so it is replaced. The
+# replacement runs in Zope, which knows the URI's parameters and the mounted databases.
+cat >etc/raftstorage_pack.py <<'END'
+import sys
+
+from Zope2 import DB
+
+if DB.storage.isReadOnly():
+    sys.exit("cannot pack: this instance is read-only. Use a writable instance, or run `raftstorage pack --days DAYS`")
+DB.pack(days=float(sys.argv[-1]))
+END
+
+# This block comes first, while ZEO_ADDRESS is still set. By default, zeopack keeps no history and zodbpack keeps one
+# day. A site without ZEO_ADDRESS may have used either, and gets the default that removes less.
+prepend etc/raftstorage_pack.py <<'END'
+if [[ -v RAFTSTORAGE_URI && ${1-} == pack ]]; then
+  shift
+  if [[ $# == 0 && -v ZEO_ADDRESS ]]; then
+    days=0
+  elif [[ $# == 0 ]]; then
+    days=1
+    echo 'keeping one day of history, as zodbpack does. `pack -d 0` keeps none' >&2
+  elif [[ $* =~ ^(-d\ ?|--days[=\ ])([0-9]*\.?[0-9]+)$ ]]; then
+    days=${BASH_REMATCH[2]}
+  else
+    echo "cannot pack with '$*': with RAFTSTORAGE_URI, the only option is -d DAYS, with 0 or more days." \
+      'Run `raftstorage pack` instead, which has --time and --dry-run' >&2
+    exit 2
+  fi
+  set -- run etc/raftstorage_pack.py "$days"
+fi
+END

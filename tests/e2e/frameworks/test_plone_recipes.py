@@ -4,12 +4,24 @@ from __future__ import annotations
 
 import configparser
 import re
+import runpy
 import subprocess
+import time
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
 import pytest
+import ZODB
+from raftstorage.proto.tids import timestamp_tid
+from ZODB.Connection import TransactionMetaData
+from ZODB.MappingStorage import MappingStorage
+from ZODB.tests.MinPO import MinPO
+from ZODB.tests.StorageTestBase import zodb_pickle
+from ZODB.utils import z64
 from Zope2.Startup.options import ZopeWSGIOptions
+
+from tests.e2e.plone.image import ENTRY_POINT
 
 ROOT = Path(__file__).parents[3]
 FILTER = "egg:raftstorage#reservations"
@@ -24,6 +36,49 @@ STORAGES = {
     "relstorage": "%import relstorage\n<relstorage>\n<postgresql>\n dsn x\n</postgresql>\n</relstorage>",
 }
 MOUNT = f"<zodb_db other>\n mount-point /other\n{FILESTORAGE}\n</zodb_db>"
+
+#: The variables that remain from the old storage, and the days of history that `pack` without options must keep.
+OLD_VARIABLES = {"ZEO_ADDRESS": "0", "RELSTORAGE_DSN": "1", "ZEO_ADDRESS RELSTORAGE_DSN": "0", "": "1"}
+#: Every option of zeopack and zodbpack, with the days of history that it must keep. None means a refusal.
+PACK_OPTIONS = {
+    **dict.fromkeys(["-d 7", "-d7", "--days 7", "--days=7"], "7"),
+    "-d 0": "0",
+    "-d 0.5": "0.5",
+    **dict.fromkeys(["-d", "-d -1", "-d 7 -t 02:00", "--time=02:00", "--help"]),
+    **dict.fromkeys(["-u socket", "-U socket", "-h zeo -p 8100", "-S 2", "-d 7 zeo:8100:2"]),
+    **dict.fromkeys(["--prepack", "--prepack -d 7", "--use-prepack-state", "--check-refs-only"]),
+}
+#: The other commands of the official image, which is also the base of Cookieplone's image.
+OTHER_COMMANDS = (
+    "start",
+    "create-classic",
+    "create-volto",
+    "create-site",
+    "console",
+    "import Plone export",
+    "run script.py pack",
+    "addzopeuser pack password",
+    "bin/zeopack -d 7 zeo:8100",
+)
+#: What the scripts of earlier releases inserted into the entry point.
+EARLIER_EDITS = {
+    "0.4.0": "if [[ -v RAFTSTORAGE_URI ]]; then unset ZEO_ADDRESS RELSTORAGE_DSN ZODB_PGJSONB_DSN; fi",
+    "0.6.0": r"""if [[ -v RAFTSTORAGE_URI ]]; then
+  for name in ${!ZEO_@} ${!RELSTORAGE_@} ${!ZODB_PGJSONB_@}; do
+    case "$name=${!name,,}" in
+      *_READ_ONLY=true | *_READ_ONLY=yes | *_READ_ONLY=on) parameter=read_only=true ;;
+      *_PACK_GC=false | *_PACK_GC=no | *_PACK_GC=off) parameter=pack_gc=false ;;
+      *) echo "$name is ignored, because RAFTSTORAGE_URI is set" >&2; continue ;;
+    esac
+    case $RAFTSTORAGE_URI in
+      "" | *[?\&]"${parameter%=*}"=*) ;;
+      *\?*) RAFTSTORAGE_URI+="&$parameter" ;;
+      *) RAFTSTORAGE_URI+="?$parameter" ;;
+    esac
+  done
+  unset ZEO_ADDRESS RELSTORAGE_DSN ZODB_PGJSONB_DSN
+fi""",
+}
 
 
 @pytest.fixture(autouse=True)
@@ -148,6 +203,71 @@ def test_the_variable_overrides_those_of_the_official_image(
     assert run_script(tmp_path).returncode == 0
     environment = {"ZEO_ADDRESS": "zeo", "RELSTORAGE_DSN": "dsn", **ours}
     assert subprocess.check_output([entry_point], env=environment, text=True) == expected
+
+
+def build_image(home: Path, entry_point: str = ENTRY_POINT) -> None:
+    generate(home, STORAGES["blobstorage"])
+    (home / "docker-entrypoint.sh").write_text(entry_point)
+    assert run_script(home).returncode == 0
+
+
+def run_image(home: Path, command: str, **environment: str) -> subprocess.CompletedProcess[str]:
+    arguments = ["bash", "docker-entrypoint.sh", *command.split()]
+    return subprocess.run(arguments, cwd=home, env=environment, capture_output=True, text=True)
+
+
+@pytest.mark.parametrize("old_variables", OLD_VARIABLES)
+def test_each_command_of_the_image_keeps_its_meaning_or_refuses(tmp_path: Path, old_variables: str) -> None:
+    build_image(tmp_path)
+    environment = dict.fromkeys(old_variables.split(), "old") | {"RAFTSTORAGE_URI": "a:1"}
+    for options, days in {"": OLD_VARIABLES[old_variables], **PACK_OPTIONS}.items():
+        done = run_image(tmp_path, f"pack {options}", **environment)
+        if days is None:
+            assert (done.returncode, done.stdout, "`raftstorage pack`" in done.stderr) == (2, "", True), options
+        else:
+            assert done.stdout == f"run etc/zope.conf etc/raftstorage_pack.py {days}\n", options
+    for command in OTHER_COMMANDS:
+        assert run_image(tmp_path, command, **environment).stdout.replace(" etc/zope.conf", "") == f"{command}\n"
+
+
+@pytest.mark.parametrize(("variable", "tool"), [("ZEO_ADDRESS", "zeopack"), ("RELSTORAGE_DSN", "zodbpack")])
+def test_the_image_packs_the_old_storage_before_the_move(tmp_path: Path, variable: str, tool: str) -> None:
+    build_image(tmp_path)
+    assert run_image(tmp_path, "pack --any option", **{variable: "old"}).stdout == f"{tool} --any option\n"
+
+
+@pytest.mark.parametrize("release", EARLIER_EDITS)
+def test_the_script_repairs_an_entry_point_that_an_earlier_release_edited(tmp_path: Path, release: str) -> None:
+    original = tmp_path / "docker-entrypoint.sh.orig"
+    original.write_text(ENTRY_POINT)
+    build_image(tmp_path, ENTRY_POINT.replace("\n", f"\n{EARLIER_EDITS[release]}\n", 1))
+    repaired = (tmp_path / "docker-entrypoint.sh").read_text()
+    environment = {"RAFTSTORAGE_URI": "raftstorage://a:1", "ZEO_ADDRESS": "zeo"}
+    assert run_image(tmp_path, "pack -d 7", **environment).stdout.endswith("raftstorage_pack.py 7\n")
+    assert run_image(tmp_path, "pack", **environment).stdout.endswith("raftstorage_pack.py 0\n")
+    assert run_image(tmp_path, "start", **environment).stderr.count("ZEO_ADDRESS is ignored") == 1
+    assert run_script(tmp_path).returncode == 0
+    assert ((tmp_path / "docker-entrypoint.sh").read_text(), original.read_text()) == (repaired, ENTRY_POINT)
+
+
+@pytest.mark.parametrize(("days", "kept"), [("7", [3, 2, 1]), ("1", [3, 2]), ("0", [3])])
+def test_the_image_keeps_the_given_days_of_history(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, days: str, kept: list[int]
+) -> None:
+    build_image(tmp_path)
+    storage, now = MappingStorage(), time.time()
+    for number, age_days in enumerate([9, 8, 2, 0.5]):
+        meta = TransactionMetaData(description=str(number))
+        previous = storage.lastTransaction()
+        storage.tpc_begin(meta, timestamp_tid(now - age_days * 86400))
+        storage.store(z64, previous, zodb_pickle(MinPO(number)), "", meta)
+        storage.tpc_vote(meta)
+        storage.tpc_finish(meta)
+    with closing(ZODB.DB(storage)) as db:
+        monkeypatch.setattr("Zope2.DB", db)
+        monkeypatch.setattr("sys.argv", ["zconsole", "run", "etc/zope.conf", "etc/raftstorage_pack.py", days])
+        runpy.run_path(str(tmp_path / "etc/raftstorage_pack.py"))
+        assert [int(each["description"]) for each in db.history(z64, 10)] == kept
 
 
 def test_the_buildout_recipe_replaces_the_storage_and_has_the_filter(tmp_path: Path) -> None:
