@@ -17,7 +17,7 @@ DEFAULT_READ_WEIGHT = 100
 #: Replicas are ranked by in-flight requests in buckets of this size, so that small differences in load do not
 #: change the choice.
 LOAD_BUCKET_SIZE = 8
-#: A replica that was skipped for a while receives at most this many extra reads to catch up.
+#: A replica that was skipped for a while receives at most this many extra reads to catch up, unless it is slow.
 MAX_CATCH_UP_READS = 128.0
 #: Consecutive reads sent to one replica before the balancer chooses again.
 MAX_CONSECUTIVE_READS = 32
@@ -243,17 +243,27 @@ class ReplicaTable:
             if substitute is not None:
                 return substitute
         if best is not None:
-            # Limit the catch-up of a replica that was down or lagging.
-            if best.virtual_reads < self._max_virtual_reads - MAX_CATCH_UP_READS:
-                best.virtual_reads = self._max_virtual_reads - MAX_CATCH_UP_READS
-            elif best.virtual_reads > self._max_virtual_reads:
-                self._max_virtual_reads = best.virtual_reads
-            self._slow_latency = fastest + SLOW_MARGIN_SECONDS
-            slowness = (best.latency - fastest) / SLOW_MARGIN_SECONDS
-            best.virtual_reads += (slowness if slowness > 1.0 else 1.0) * DEFAULT_READ_WEIGHT / (best.weight or 1)
+            self._charge_read(best, fastest)
         if exclude:  # Stop reusing the replica of the last read, because that replica may have been slow.
             self._sticky = None, 0
         return best
+
+    def _charge_read(self, replica: Replica, fastest: float) -> None:
+        """Count a read against the share of `replica`. `fastest` is the lowest latency of any candidate.
+
+        A replica that was skipped catches up with its share only while it is not slow. Otherwise it would get
+        many slow reads in a row.
+        """
+        self._slow_latency = fastest + SLOW_MARGIN_SECONDS
+        if replica.latency > self._slow_latency:
+            credit, cost = 0.0, (replica.latency - fastest) / SLOW_MARGIN_SECONDS
+        else:
+            credit, cost = MAX_CATCH_UP_READS, 1.0
+        if replica.virtual_reads < self._max_virtual_reads - credit:
+            replica.virtual_reads = self._max_virtual_reads - credit
+        elif replica.virtual_reads > self._max_virtual_reads:
+            self._max_virtual_reads = replica.virtual_reads
+        replica.virtual_reads += cost * DEFAULT_READ_WEIGHT / (replica.weight or 1)
 
     def has_substitute(self, replica: Replica, at_least: bytes, exclude: Container[str]) -> bool:
         """Return whether `replica` is late, and its reads should go to a replica outside `exclude` instead."""

@@ -94,6 +94,29 @@ def test_a_replica_that_is_50_ms_farther_serves_under_a_tenth_of_the_loads(near_
     assert 0 < served["b"] < 200
 
 
+@pytest.mark.parametrize("slow_seconds", [0.02, 0.04])
+@pytest.mark.parametrize(
+    ("name", "absent"), [("connected", False), ("suspect", True), ("is_late", True), ("applied_tid", b"")]
+)
+def test_a_slow_replica_that_returns_gets_less_than_half_of_any_page(name, absent, slow_seconds) -> None:
+    def count_slow_loads() -> int:
+        """Load a page of 30 objects, and return how many of them the returning replica served."""
+        count = 0
+        for _ in range(30):
+            replica = table.choose_sticky_reader(Z64)
+            replica.latency += ((slow_seconds if replica is returning else 0.001) - replica.latency) / 8
+            count += replica is returning
+        return count
+
+    table = FlowDriver().table
+    returning = table.replicas["b"]
+    present = getattr(returning, name)
+    setattr(returning, name, absent)
+    assert max(count_slow_loads() for _ in range(20)) == 0
+    setattr(returning, name, present)
+    assert 0 < max(count_slow_loads() for _ in range(20)) < 15
+
+
 def test_a_commit_does_not_wait_for_a_follower_once_the_leader_is_connected_again() -> None:
     world = FlowDriver("b", "c")
     assert world.start(world.lead()).address == "b"
