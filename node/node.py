@@ -6,7 +6,7 @@ import asyncio
 import inspect
 import logging
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
-from contextlib import AsyncExitStack
+from contextlib import AbstractContextManager, AsyncExitStack
 from functools import partial
 from pathlib import Path
 from typing import Any, NoReturn
@@ -168,7 +168,7 @@ class Node:
         close.callback(directory.close)
         close.push(self._record_clean_stop)
         self.identity = identity = await resolve_identity(directory, options, self.versions)
-        durable = close.enter_context(open_durable_state(directory, identity, cache_bytes=options.cache_bytes))
+        durable = close.enter_context(self._open_durable_state())
         restored = is_copy(directory.path, directory.inode)
         if restored:
             skip_terms(durable.wal)
@@ -218,6 +218,9 @@ class Node:
             self._start_background_task(work, close)
         self._start_background_task(self._supervisor.run(), close)
         self._start_background_task(self._jobs.run(), close)
+
+    def _open_durable_state(self) -> AbstractContextManager[DurableState]:
+        return open_durable_state(self._directory, self.identity, cache_bytes=self.options.cache_bytes)
 
     def _create_transport(self) -> PeerTransport:
         identity, options = self.identity, self.options

@@ -5,8 +5,11 @@ Usage: `python -m raftstorage.node.private DIR SOCKET`.
 The node listens only on the Unix socket, and reads no options from the environment. As in an embedded database,
 its member has no address until the directory is served.
 
-The node prints a line when it accepts commits. It stops cleanly when it reads a byte from standard input. If
-standard input ends instead, the command is gone: the node removes the socket's directory and exits immediately.
+The node prints an empty line when it accepts commits. Every other line of standard output is a warning about disk
+space, which the command must show. The whole log goes to standard error.
+
+The node stops cleanly when it reads a byte from standard input. If standard input ends instead, the command is
+gone: the node removes the socket's directory and exits immediately.
 """
 
 from __future__ import annotations
@@ -17,13 +20,18 @@ import logging
 import os
 import sys
 import threading
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import replace
 from pathlib import Path
 
-from raftstorage.node.embedded.node import CACHE_BYTES, LOG_KEEP_BYTES
+from raftstorage.node.datadir import disk_space
+from raftstorage.node.datadir.startup import DurableState, open_durable_state
+from raftstorage.node.embedded.node import CACHE_BYTES, LOG_KEEP_BYTES, MIN_BALLAST_BYTES, MIN_SEGMENT_BYTES
 from raftstorage.node.node import Node
 from raftstorage.node.options import NodeOptions
 from raftstorage.node.process.runtime import EXIT_FATAL, SWITCH_INTERVAL_SECONDS
+from raftstorage.node.service.validation import SessionLimits
 from raftstorage.proto.addresses import UNIX_PREFIX
 from raftstorage.proto.util.event_loop import new_event_loop
 from raftstorage.proto.util.malloc import keep_freed_memory
@@ -39,6 +47,28 @@ class _PrivateOptions(NodeOptions):
     @property
     def advertised(self) -> str:
         return ""
+
+
+class _PrivateNode(Node):
+    """A node that waits for its only client indefinitely, and leaves a directory as small as an embedded one."""
+
+    def _read_limits(self) -> SessionLimits:
+        return replace(super()._read_limits(), expires_uploads=False)
+
+    @contextmanager
+    def _open_durable_state(self) -> Iterator[DurableState]:
+        directory = self._directory
+        with open_durable_state(
+            directory,
+            self.identity,
+            cache_bytes=self.options.cache_bytes,
+            min_segment_bytes=MIN_SEGMENT_BYTES,
+            shorten=lambda: True,
+        ) as durable:
+            yield durable
+        # The ballast has grown with the log, which is now empty.
+        (directory.path / disk_space.BALLAST_FILE).unlink(missing_ok=True)
+        disk_space.measure_and_ensure_ballast(directory, lambda: 0, MIN_BALLAST_BYTES)
 
 
 def _watch_input(socket: Path, loop: asyncio.AbstractEventLoop, stop: asyncio.Event) -> None:
@@ -63,17 +93,18 @@ async def _serve(directory: Path, socket: Path) -> None:
         cache_bytes=CACHE_BYTES,
         log_keep_bytes=LOG_KEEP_BYTES,
     )
-    node = Node(options)
+    node = _PrivateNode(options)
     await node.start()
     await node.wait_until_leader()
     gc.freeze()  # garbage collections need not scan the objects of the startup
-    os.write(1, b"ready\n")
+    os.write(1, b"\n")
     await stop.wait()
     await node.stop()
 
 
 def main(directory: str, socket: str) -> None:
     logging.basicConfig(format="%(message)s", level=logging.WARNING)
+    disk_space.log.addHandler(logging.StreamHandler(sys.stdout))
     sys.setswitchinterval(SWITCH_INTERVAL_SECONDS)
     raise_open_files_limit()
     keep_freed_memory()

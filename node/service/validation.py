@@ -94,6 +94,7 @@ class SessionLimits:
         restore_source: The node's --restore-source.
         without_backup: The node has --without-backup.
         has_backup_job: The node has --separate-job backup.
+        expires_uploads: Whether the leader removes uploads that have been idle for an hour.
     """
 
     max_record_bytes: int = 64 << 20
@@ -116,6 +117,7 @@ class SessionLimits:
     restore_source: str = ""
     without_backup: bool = False
     has_backup_job: bool = False
+    expires_uploads: bool = True
 
 
 def invalid(message: str, oid: bytes = b"") -> pb.Failure:

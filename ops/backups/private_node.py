@@ -9,15 +9,18 @@ import sys
 import tempfile
 import threading
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
-from typing import IO, Self, cast
+from typing import IO, Any, Self, cast
 
 from raftstorage.client.backup.stores import BackupError
 from raftstorage.client.cluster import Cluster
-from raftstorage.client.cluster.catalog import Catalog
+from raftstorage.client.cluster.catalog import Catalog, CatalogOutcomeUnknown
+from raftstorage.client.errors import ClientDisconnected
+from raftstorage.client.options import MAX_TIMEOUT_SECONDS
 from raftstorage.proto.addresses import UNIX_PREFIX
+from raftstorage.proto.admin_pb2 import DatabasesReply
 from raftstorage.proto.databases import is_default_name
 from raftstorage.proto.transport.channels import SOCKET_NAME
 
@@ -25,8 +28,8 @@ log = logging.getLogger(__name__)
 
 #: How many lines from the end of a failed node's log an error quotes.
 MAX_LOG_LINES = 12
-#: The start of the node's warnings about disk space. The restore waits for space, so the operator must see them.
-DISK_WARNING_PREFIX = "disk: "
+#: How long a call to the catalog waits before it checks that the node is still running.
+CATALOG_ATTEMPT_SECONDS = 5.0
 
 
 class PrivateNode:
@@ -35,13 +38,15 @@ class PrivateNode:
     The node applies transactions on a second core while this process reads the backup. It never outlives this
     process. If the `with` block succeeds, the node has stopped cleanly. Otherwise the directory must be discarded.
 
+    Calls to the node have no deadline. They fail when the process exits, so silence means only that the node or
+    this process is suspended, or that the disk is slow or full.
+
     Raises:
         BackupError: The node has failed. This replaces the errors that the failure caused in the block.
     """
 
-    def __init__(self, path: Path, wait_timeout: float) -> None:
+    def __init__(self, path: Path) -> None:
         self._path = path
-        self._wait_timeout = wait_timeout
         self._log: deque[str] = deque(maxlen=MAX_LOG_LINES)
         self._clusters: list[Cluster] = []
         self._lock = threading.Lock()  # held while a cluster is being closed
@@ -68,8 +73,12 @@ class PrivateNode:
             self._watcher.start()
             stack.callback(self._watcher.join)
             stack.callback(process.kill)
-            if not cast(IO[bytes], process.stdout).readline():
+            if not self._show_warnings():
                 raise self._describe_failure()
+            reporter = threading.Thread(target=self._show_warnings, name="raftstorage-disk-warnings", daemon=True)
+            reporter.start()
+            stack.callback(reporter.join)
+            stack.callback(process.kill)  # the reporter ends with the process
             self._stack = stack.pop_all()
         return self
 
@@ -85,30 +94,42 @@ class PrivateNode:
 
     @property
     def catalog(self) -> Catalog:
-        return Catalog(self._address, False, self._wait_timeout)
+        return _PrivateCatalog(self._address, lambda: self._has_exited)
 
     @contextmanager
     def connect(self, name: str) -> Iterator[Cluster]:
         """Open the database `name`."""
         database = None if is_default_name(name) else name
-        cluster = Cluster(self._address, name="restore", database=database, wait_timeout=self._wait_timeout)
+        cluster = Cluster(
+            self._address,
+            name="restore",
+            database=database,
+            wait_timeout=MAX_TIMEOUT_SECONDS,
+            commit_timeout=MAX_TIMEOUT_SECONDS,
+        )
         self._clusters.append(cluster)
         try:
             if self._has_exited:
                 raise self._describe_failure()
-            cluster.open(timeout=self._wait_timeout)
+            cluster.open(timeout=MAX_TIMEOUT_SECONDS)
             yield cluster
         finally:
             with self._lock:
                 self._clusters.remove(cluster)
                 cluster.close()
 
+    def _show_warnings(self) -> bool:
+        """Log the node's warnings about disk space. Return True when the node becomes ready, False if it exits."""
+        for line in cast(IO[bytes], self._process.stdout):
+            if not (warning := line.decode(errors="replace").rstrip()):
+                return True
+            log.warning("%s. While the disk is full, the restore waits for space without a deadline", warning)
+        return False
+
     def _watch(self) -> None:
         """Read the node's log until it exits. Then fail the calls that would wait for it to come back."""
         for line in cast(IO[bytes], self._process.stderr):
-            self._log.append(text := line.decode(errors="replace"))
-            if text.startswith(DISK_WARNING_PREFIX):
-                log.warning("%s", text.rstrip())
+            self._log.append(line.decode(errors="replace"))
         self._has_exited = True
         with self._lock:
             for cluster in self._clusters:
@@ -122,6 +143,22 @@ class PrivateNode:
             f"nothing was restored: the node that writes the directory {outcome}. Check the free disk space and "
             f"memory, and run the command again\n{''.join(self._log)}".rstrip()
         )
+
+
+class _PrivateCatalog(Catalog):
+    """A catalog whose calls wait for as long as the node's process runs."""
+
+    def __init__(self, address: str, has_exited: Callable[[], bool]) -> None:
+        super().__init__(address, False, CATALOG_ATTEMPT_SECONDS)
+        self._has_exited = has_exited
+
+    def _call(self, method: str, request: Any, *, is_change: bool, has_quota: bool = False) -> DatabasesReply:
+        while True:
+            try:  # a repeated change keeps its request id, so it takes effect only once
+                return super()._call(method, request, is_change=is_change, has_quota=has_quota)
+            except (ClientDisconnected, CatalogOutcomeUnknown):
+                if self._has_exited():
+                    raise
 
 
 def _create_socket_directory(fallback: Path) -> tempfile.TemporaryDirectory[str]:

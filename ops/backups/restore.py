@@ -102,7 +102,8 @@ def restore_transactions(
     def restore_rest() -> bytes:
         nonlocal earlier
         earlier = latest
-        return restore_all(target, source, record_progress, DELIVERY_TIMEOUT_SECONDS, is_private=is_private)
+        delivery_timeout = target.wait_timeout if is_private else DELIVERY_TIMEOUT_SECONDS
+        return restore_all(target, source, record_progress, delivery_timeout, is_private=is_private)
 
     with zodb_errors():
         if has_mark := has_backup_mark(archive):

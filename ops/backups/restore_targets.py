@@ -115,9 +115,7 @@ def restore_to_cluster(sources: Sequence[RestorePoint], addresses: str, wait_tim
         return {DEFAULT_DATABASE: restore_database(sources[0], target, _track)}
 
 
-def restore_to_directory(
-    sources: Sequence[RestorePoint], directory: Path, wait_timeout: float
-) -> dict[str, bytes]:
+def restore_to_directory(sources: Sequence[RestorePoint], directory: Path) -> dict[str, bytes]:
     """Restore into a new data directory, and return the latest tids by name.
 
     Raises DatabasesRefused if the node refuses a database. The directory never has an incomplete database: a named
@@ -126,7 +124,7 @@ def restore_to_directory(
     _announce_space(sources, directory)
     require_node("raftstorage restore --dir")
     refused: dict[str, str] = {}
-    with build_directory(directory) as path, PrivateNode(path, wait_timeout) as node:
+    with build_directory(directory) as path, PrivateNode(path) as node:
         if _is_default_only(sources):
             with node.connect(DEFAULT_DATABASE) as target:
                 return {DEFAULT_DATABASE: restore_database(sources[0], target, _track, is_private=True)}

@@ -12,7 +12,7 @@ from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.ops.admin.databases import require_whole_cluster
 from raftstorage.ops.arguments.backup_key import with_key_file
 from raftstorage.ops.arguments.database import database_option
-from raftstorage.ops.arguments.options import BackupLocation, ClusterTimeout, JsonOption, WithOption, time_option
+from raftstorage.ops.arguments.options import BackupLocation, JsonOption, WithOption, time_option, timeout_option
 from raftstorage.ops.connect.clusters import open_cluster
 from raftstorage.ops.connect.storages import check_addresses, locate_siblings, require_existing
 from raftstorage.ops.output.errors import CommandError
@@ -54,7 +54,9 @@ def restore(
     all_: Annotated[
         bool, typer.Option("--all", help="Restore every database, to one point in time, under its own name.")
     ] = False,
-    wait_timeout: ClusterTimeout = 30.0,
+    wait_timeout: Annotated[
+        float, timeout_option("How long to wait for the cluster. A restore with --dir waits without a deadline.")
+    ] = 30.0,
     in_place: Annotated[
         bool, typer.Option("--in-place", help="Return a live database to that time, in a new transaction.")
     ] = False,
@@ -158,7 +160,7 @@ def restore(
     if directory is None:
         tids = restore_to_cluster(sources, to, wait_timeout)
     else:
-        tids = restore_to_directory(sources, directory, wait_timeout)
+        tids = restore_to_directory(sources, directory)
     if initial:
         # this lets clients in
         Catalog(to, timeout=wait_timeout).advance_initial_restore(pb.RESTORE_COMPLETE, source=source)

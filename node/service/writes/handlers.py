@@ -383,7 +383,8 @@ class WriteHandlers:
         self._assembler.tick(now)
         if self._driver.is_ready_leader:
             with self._guard():
-                self.uploads.tick(now)
+                if self._limits.expires_uploads:
+                    self.uploads.tick(now)
                 self._clean_orphaned_fragments()
         self.schedule_work()
 

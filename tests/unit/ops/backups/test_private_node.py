@@ -16,8 +16,10 @@ from raftstorage.client import Blob, ClientStorage
 from raftstorage.client import open as open_database
 from raftstorage.client.backup.stores import BackupError
 from raftstorage.client.cluster import Cluster
+from raftstorage.client.cluster.catalog import Catalog
+from raftstorage.client.errors import ClientDisconnected
 from raftstorage.client.storage.commit import restore as bulk_restore
-from raftstorage.ops.backups import restore_targets
+from raftstorage.ops.backups import private_node, restore_targets
 from raftstorage.ops.backups.private_node import PrivateNode
 from raftstorage.ops.backups.restore import restore_into
 from raftstorage.ops.backups.restore_targets import restore_to_cluster, restore_to_directory, select_one
@@ -29,9 +31,6 @@ from tests.support.polling import wait_for
 from tests.unit.node.databases import start_nodes
 
 pytestmark = [pytest.mark.integration, pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")]
-
-#: Longer than any test may run, so that a test fails if it waits for a node that is gone.
-FOREVER = 3600.0
 
 
 @pytest.fixture(scope="module")
@@ -93,7 +92,7 @@ def test_result_equals_that_of_an_embedded_node_whatever_the_environment(backup,
     with monkeypatch.context() as patch:
         for name in ("CONFIG", "TLS", "TOKENS", "JOIN", "LISTEN", "METRICS", "BACKUP", "MAX_RECORD_BYTES"):
             patch.setenv(f"RAFTSTORAGE_{name}", str(tmp_path / "missing"))
-        restore_to_directory([source], tmp_path / "a, b", SECONDS)
+        restore_to_directory([source], tmp_path / "a, b")
     assert not find_nodes(tmp_path) and not list(temporary.iterdir())
     restored = (tmp_path / "a, b").rename(tmp_path / "restored")
     assert "127.0.0.1" not in (restored / "node.json").read_text()
@@ -107,7 +106,7 @@ def test_result_equals_that_of_an_embedded_node_whatever_the_environment(backup,
 def test_only_this_user_can_reach_the_node(tmp_path, temporary, has_temporary_directory):
     if not has_temporary_directory:
         temporary.rmdir()
-    with PrivateNode(tmp_path / "node", SECONDS) as node:
+    with PrivateNode(tmp_path / "node") as node:
         assert [each.name for each in node.catalog.create(["shop"]).databases] == ["1", "shop"]
         (socket,) = (each for each in tmp_path.rglob("*") if each.is_socket())
         assert stat.S_IMODE(socket.parent.stat().st_mode) == 0o700
@@ -124,13 +123,13 @@ def test_only_this_user_can_reach_the_node(tmp_path, temporary, has_temporary_di
 def test_temporary_directory_may_have_a_comma(tmp_path, monkeypatch):
     (temporary := tmp_path / "os=linux,python=3.11").mkdir()
     monkeypatch.setattr(tempfile, "tempdir", str(temporary))
-    with PrivateNode(temporary / "node", SECONDS) as node:
+    with PrivateNode(temporary / "node") as node:
         assert [each.name for each in node.catalog.create(["shop"]).databases] == ["1", "shop"]
 
 
 def test_node_that_cannot_start_gives_its_reason(tmp_path):
     (tmp_path / "file").touch()
-    with pytest.raises(BackupError, match=r"(?s)exit code 1.*file/node"), PrivateNode(tmp_path / "file/node", 1):
+    with pytest.raises(BackupError, match=r"(?s)exit code 1.*file/node"), PrivateNode(tmp_path / "file/node"):
         pass
 
 
@@ -138,16 +137,74 @@ NEARLY_FULL_DISK = """
 import os, sys
 
 os.statvfs = lambda _: os.statvfs_result((4096, 4096, 1 << 20, 1 << 15, 1 << 15, 0, 0, 0, 0, 255))
-print("more than a pipe holds\\n" * 5000, file=sys.stderr)
+print("disk: more than a pipe holds\\n" * 5000, file=sys.stderr)
 """
 
 
 def test_only_the_warning_of_a_nearly_full_disk_is_shown_while_the_node_runs(tmp_path, monkeypatch, caplog):
     (tmp_path / "sitecustomize.py").write_text(NEARLY_FULL_DISK)
     monkeypatch.syspath_prepend(tmp_path)
-    with PrivateNode(tmp_path / "node", SECONDS):
+    with PrivateNode(tmp_path / "node"):
         wait_for(lambda: caplog.messages, "the warning")
-    assert caplog.messages == ["disk: free space is below the reserve; new transactions are rejected"]
+    (warning,) = caplog.messages
+    assert "below the reserve" in warning and "without a deadline" in warning
+
+
+def test_restored_directory_keeps_neither_the_log_nor_a_large_ballast(backup, tmp_path):
+    restore_to_directory([select_one(backup, "", "")], tmp_path / "restored")
+    log_bytes = sum(each.stat().st_size for each in (tmp_path / "restored/log").iterdir())
+    assert log_bytes + (tmp_path / "restored/spare").stat().st_size < 1 << 20
+
+
+UPLOADS_EXPIRE_AT_ONCE = """
+from raftstorage.node.transactions import uploads
+
+uploads.IDLE_TIMEOUT_MS = uploads.EXPIRY_INTERVAL_SECONDS = 0
+"""
+
+
+def test_restore_waits_for_a_suspended_node_and_says_so(backup, tmp_path, monkeypatch, caplog):
+    (tmp_path / "sitecustomize.py").write_text(UPLOADS_EXPIRE_AT_ONCE)
+    monkeypatch.syspath_prepend(tmp_path)
+
+    def resume_on_warning(record):
+        os.kill(*find_nodes(tmp_path), signal.SIGCONT)
+        return True
+
+    def suspend_once(cluster, address, call, *arguments):
+        if call.kind == "commit":
+            monkeypatch.setattr(Cluster, "post", post)
+            timeouts.extend([cluster.wait_timeout, cluster.commit_timeout])
+            os.kill(*find_nodes(tmp_path), signal.SIGSTOP)
+        return post(cluster, address, call, *arguments)
+
+    post, timeouts = Cluster.post, []
+    monkeypatch.setattr(Cluster, "post", suspend_once)
+    monkeypatch.setattr(bulk_restore, "STALL_WARNING_SECONDS", 0.1)
+    monkeypatch.setattr(bulk_restore.log, "filters", [resume_on_warning])
+    source = select_one(backup, "", "")
+    assert restore_to_directory([source], tmp_path / "restored") == {"1": source.point}
+    assert "waits without a deadline" in caplog.text
+    assert min(timeouts) > 365 * 86_400
+
+
+def test_catalog_waits_for_a_suspended_node_but_not_for_a_dead_one(tmp_path, monkeypatch):
+    def resume_after_timeout(*arguments, **options):
+        try:
+            return call(*arguments, **options)
+        except ClientDisconnected:
+            for pid in find_nodes(tmp_path):
+                os.kill(pid, signal.SIGCONT)
+            raise
+
+    call = Catalog._call
+    monkeypatch.setattr(Catalog, "_call", resume_after_timeout)
+    monkeypatch.setattr(private_node, "CATALOG_ATTEMPT_SECONDS", 0.2)
+    with pytest.raises(BackupError, match="killed"), PrivateNode(tmp_path / "node") as node:
+        os.kill(*find_nodes(tmp_path), signal.SIGSTOP)
+        assert [each.name for each in node.catalog.create(["shop"]).databases] == ["1", "shop"]
+        os.kill(*find_nodes(tmp_path), signal.SIGKILL)
+        node.catalog.list()
 
 
 @pytest.mark.parametrize("fault", ["the node is killed", "Ctrl-C"])
@@ -163,12 +220,12 @@ def test_fault_leaves_nothing(backup, tmp_path, temporary, monkeypatch, fault):
         pytest.raises(KeyboardInterrupt) if fault == "Ctrl-C" else pytest.raises(BackupError, match="killed")
     )
     with expected:
-        restore_to_directory([select_one(backup, "", "")], tmp_path / "restored", FOREVER)
+        restore_to_directory([select_one(backup, "", "")], tmp_path / "restored")
     assert not find_nodes(tmp_path) and list(tmp_path.rglob("*")) == [temporary]
 
 
 def test_node_that_does_not_stop_cleanly_fails_the_restore(tmp_path):
-    with pytest.raises(BackupError, match="signal 15"), PrivateNode(tmp_path / "node", SECONDS):
+    with pytest.raises(BackupError, match="signal 15"), PrivateNode(tmp_path / "node"):
         os.kill(*find_nodes(tmp_path), signal.SIGTERM)
 
 
@@ -179,7 +236,7 @@ from pathlib import Path
 from raftstorage.ops.backups import restore_targets as targets
 
 targets.track_restore = lambda *_: nullcontext(lambda *_: (print(flush=True), os.read(0, 1)))
-targets.restore_to_directory([targets.select_one(sys.argv[1], "", "")], Path(sys.argv[2]), 60)
+targets.restore_to_directory([targets.select_one(sys.argv[1], "", "")], Path(sys.argv[2]))
 """
 
 
@@ -214,7 +271,7 @@ def test_only_a_private_node_gets_the_larger_window(backup, tmp_path, monkeypatc
     monkeypatch.setattr(Cluster, "post", record_post)
     on_progress(monkeypatch, in_flight.pop)
     if target == "directory":
-        restore_to_directory([select_one(backup, "", "")], tmp_path / "restored", SECONDS)
+        restore_to_directory([select_one(backup, "", "")], tmp_path / "restored")
     else:
         with start_nodes(tmp_path / "nodes", 1) as nodes:
             restore_to_cluster([select_one(backup, "", "")], nodes.addresses, SECONDS)

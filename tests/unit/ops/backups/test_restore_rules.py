@@ -168,6 +168,6 @@ def test_a_restore_warns_if_the_records_and_blobs_exceed_the_free_space(tmp_path
     update_manifest(archive, parts=[part])
     mocks = mock_names(monkeypatch, restore_targets, "shutil build_directory PrivateNode restore_database")
     mocks.shutil.disk_usage().free = part.raw + len(b"blob") - shortage
-    restored = restore_targets.restore_to_directory([RestorePoint("1", archive, tid(1))], tmp_path / "a/b", 1)
+    restored = restore_targets.restore_to_directory([RestorePoint("1", archive, tid(1))], tmp_path / "a/b")
     assert restored == {"1": mocks.restore_database()} and ("warning" in capsys.readouterr().err) == bool(shortage)
     mocks.shutil.disk_usage.assert_called_with(tmp_path)

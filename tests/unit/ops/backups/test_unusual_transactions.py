@@ -67,7 +67,7 @@ def test_directory_keeps_the_other_databases_and_nothing_of_a_refused_one(hostin
     last, backup = hosting.database("b").lastTransaction(), tmp_path / "backup"
     back_up(hosting, tmp_path, [(MAX_CLIENT_TID, " "), (None, " ")])
     assert "cannot restore a " in run("restore", backup, "--all", "--dir", tmp_path / "restored", status=1)
-    with PrivateNode(tmp_path / "restored", SECONDS) as node:
+    with PrivateNode(tmp_path / "restored") as node:
         catalog = node.catalog
         assert {each.name: each.last_tid for each in catalog.list().databases} == {"1": Z64, "b": last}
         catalog.create("a")
