@@ -214,7 +214,8 @@ SAFETY_AREAS = (
             """client/storage/test_commit client/storage/test_tpc* client/storage/test_oids*
             client/storage/test_merge_lock client/storage/test_restore* client/storage/test_transaction_states
             client/storage/test_waiting_threads client/storage/test_reentrancy client/storage/test_storage*
-            client/storage/test_blobs* client/objects/test_transaction_one_phase""",
+            client/storage/test_blobs* client/objects/test_transaction_one_phase
+            client/storage/test_reservations""",
         ),
         Group(
             "client/storage/commit/joint",
@@ -269,7 +270,7 @@ SAFETY_AREAS = (
             node/embedded/test_service_blob_files""",
         ),
         Group("client/routing/blobs", "client/routing/test_blobs*"),
-        Group("ops/tier", "ops/tier"),
+        Group("ops/tier", "ops/tier ops/test_power_cuts"),
     ),
     Area(
         "embedded",
@@ -322,7 +323,7 @@ SAFETY_AREAS = (
         Group(
             "ops/backups/refusals ops/backups/source_site ops/backups/subscribers",
             """ops/backups/test_refusal* ops/backups/test_source_site* ops/backups/test_site_changes
-            ops/backups/test_subscribers""",
+            ops/backups/test_subscribers ops/safety/test_table""",
         ),
         Group(
             "ops/backups",
@@ -402,7 +403,8 @@ OTHER_AREAS = (
         Group(
             "client/storage/commit",
             """client/storage/test_reservations client/storage/test_restore* client/storage/test_tpc*
-            client/storage/test_waiting_threads client/storage/test_merge_lock""",
+            client/storage/test_waiting_threads client/storage/test_merge_lock
+            client/routing/test_retry_overload""",
         ),
         Group(
             "client/storage/read",
@@ -535,7 +537,8 @@ OTHER_AREAS = (
         ),
         Group(
             "ops/commands/backup ops/commands/restore ops/commands/unsubscribe",
-            "../e2e/cli/test_backups ops/commands/test_dry_runs ops/commands/test_option_conflicts",
+            """../e2e/cli/test_backups ops/commands/test_dry_runs ops/commands/test_option_conflicts
+            ops/safety/test_table""",
         ),
         Group(
             "ops/local ops/child ops/commands/local ops/commands/serve",

@@ -130,6 +130,20 @@ def test_files_other_than_modules_have_tests(clone: Clone, file: str, test: str)
     assert test in clone.select()
 
 
+@pytest.mark.parametrize(
+    ("file", "test"),
+    [
+        ("ops/tier/offloader.py", "ops/test_power_cuts"),
+        ("client/storage/commit/restore.py", "client/routing/test_retry_overload"),
+        ("client/storage/commit/tpc.py", "client/storage/test_reservations"),
+        ("ops/backups/refusals.py", "ops/safety/test_table"),
+        ("ops/commands/restore.py", "ops/safety/test_table"),
+    ],
+)
+def test_a_module_also_selects_its_tests_in_other_directories(file: str, test: str) -> None:
+    assert f"tests/unit/{test}.py" in changed.select_tests(changed.ROOT, file)
+
+
 @pytest.mark.parametrize("local_main", ["ahead", "behind", "missing"])
 def test_the_commits_of_main_are_not_changes(clone: Clone, local_main: str) -> None:
     clone.edit("node/wal/wal.py")
