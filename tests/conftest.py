@@ -48,12 +48,25 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     group = parser.getgroup("raftstorage")
     group.addoption("--seed", type=int, default=DEFAULT_SEED, help="seed of randomized tests (default: 1)")
     group.addoption("--thorough", action="store_true", help="also run the tests that are too slow for CI")
+    group.addoption("--reverse-files", action="store_true", help="run the test files in reverse order")
     group.addoption(
         "--growth-rounds", type=int, default=1, help="rounds of 1 -> 3 -> 5 -> 3 -> 1 nodes (default: 1)"
     )
     group.addoption("--blob-megabytes", type=int, default=128, help="size of a large blob (default: 128)")
     group.addoption("--overload-seconds", type=float, default=2.0, help="duration of tenfold load (default: 2)")
     group.addoption("--cold-restarts", type=int, default=3, help="full-cluster cold restarts (default: 3)")
+
+
+def _reverse_files(items: list[pytest.Item]) -> list[pytest.Item]:
+    """Reverse the order of the files, but not of the tests in a file, which may share a cluster.
+
+    A test that fails after a certain other file then fails in either the usual order or the reverse order,
+    provided that one process runs both files.
+    """
+    files: dict[Path, list[pytest.Item]] = {}
+    for item in items:
+        files.setdefault(item.path, []).append(item)
+    return [item for tests in reversed(files.values()) for item in tests]
 
 
 def _interleave_directories(items: list[pytest.Item]) -> list[pytest.Item]:
@@ -85,18 +98,10 @@ def _limit_duration(item: pytest.Item) -> None:
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Deselect soak tests unless `-m` mentions them, and thorough tests unless `--thorough` is given."""
-    left_out = set()
-    if "soak" not in config.option.markexpr:
-        left_out.add("soak")
-    if not config.option.thorough:
-        left_out.add("thorough")
-    marked = [item for item in items if left_out & {mark.name for mark in item.iter_markers()}]
-    if marked:
-        config.hook.pytest_deselected(items=marked)
-        items[:] = [item for item in items if item not in marked]
     for item in items:
         _limit_duration(item)
+    if config.option.reverse_files:
+        items[:] = _reverse_files(items)
     if "PYTEST_XDIST_WORKER" in os.environ:
         items[:] = _interleave_directories(items)
 
@@ -209,6 +214,15 @@ def _restore_signal_handlers() -> Iterator[None]:
     for number, handler in before.items():
         if signal.getsignal(number) is not handler:
             signal.signal(number, handler)
+
+
+@pytest.fixture(autouse=True)
+def _restore_switch_interval() -> Iterator[None]:
+    """Restore the GIL's switch interval, which a node's `main` shortens when it runs in the test's process."""
+    before = sys.getswitchinterval()
+    yield
+    if sys.getswitchinterval() != before:
+        sys.setswitchinterval(before)
 
 
 @pytest.fixture

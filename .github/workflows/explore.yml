@@ -1,5 +1,6 @@
 # The Tests workflow uses fixed seeds, so that a change cannot fail for an unrelated reason. This workflow runs the
 # randomized tests and the simulators with seeds that have not run before. A failure prints the seed that repeats it.
+# The test files run in reverse order, so that a test that depends on their order fails.
 name: Explore new seeds
 
 on:
@@ -31,7 +32,7 @@ jobs:
           apt-get install -q -y --no-install-recommends iproute2 npm
           echo "SEED=$((1000000 + GITHUB_RUN_NUMBER * 1000))" >>"$GITHUB_ENV"
       - name: Run the tests
-        run: .ci/run tests --seed="$SEED"
+        run: .ci/run tests --seed="$SEED" --reverse-files
       - name: Run the simulators
         if: ${{ !cancelled() }}
         run: |

@@ -1,6 +1,7 @@
-"""A pytest plugin that lets only a test with the mark `integration` start a node or a process.
+"""A pytest plugin for the marks `integration`, `thorough` and `soak`.
 
-Every test outside `tests/unit` and `tests/architecture` gets the mark automatically.
+Only a test with one of these marks may start a node or a process. Every test outside `tests/unit` and
+`tests/architecture` gets the mark `integration` automatically.
 """
 
 from __future__ import annotations
@@ -13,6 +14,8 @@ from multiprocessing.process import BaseProcess
 from pathlib import Path
 
 import pytest
+
+from tests.support.selection import deselect
 
 TESTS = Path(__file__).parents[1]
 FAST_DIRECTORIES = ("unit", "architecture")
@@ -35,6 +38,16 @@ def _record_calls(owner: type, method: str, description: str) -> None:
 def pytest_itemcollected(item: pytest.Item) -> None:
     if item.path.is_relative_to(TESTS) and item.path.relative_to(TESTS).parts[0] not in FAST_DIRECTORIES:
         item.add_marker(pytest.mark.integration)
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    """Deselect soak tests unless `-m` mentions them, and thorough tests unless `--thorough` is given."""
+    left_out = set()
+    if "soak" not in config.option.markexpr:
+        left_out.add("soak")
+    if not config.option.thorough:
+        left_out.add("thorough")
+    deselect(config, items, lambda item: any(mark.name in left_out for mark in item.iter_markers()))
 
 
 def pytest_collection_finish() -> None:
