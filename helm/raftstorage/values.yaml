@@ -125,6 +125,10 @@ resources:
 # Seconds that a node has after SIGTERM to transfer leadership and close its log.
 terminationGracePeriodSeconds: 60
 
+# RollingUpdate restarts the voters one at a time after a change, even if another voter is down. With OnDelete, a voter
+# restarts only when you delete its pod, so that you can repair the failed voter first.
+updateStrategy: RollingUpdate
+
 # Seconds to pause after each pod of a rolling upgrade.
 minReadySeconds: 0
 

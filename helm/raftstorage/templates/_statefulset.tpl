@@ -4,6 +4,7 @@
            selector: the labels that select its pods
            identity: shell code that derives the node's options from $ordinal
            separateMachines: never schedule two of its pods on one machine
+           updateStrategy: the type of its update strategy, by default RollingUpdate
            disposable: delete a pod's volume when the set is scaled down
      own:  values that override the chart-wide values */}}
 {{- define "raftstorage.statefulset" -}}
@@ -44,7 +45,7 @@ spec:
   minReadySeconds: {{ int . }}
   {{- end }}
   updateStrategy:
-    type: RollingUpdate
+    type: {{ $set.updateStrategy | default "RollingUpdate" }}
   selector:
     matchLabels:
       {{- toYaml $set.selector | nindent 6 }}

@@ -34,5 +34,6 @@ fi
       "raftstorage/replicas" (toString (int .Values.replicaCount)))
     "selector" (include "raftstorage.selector" . | fromYaml)
     "separateMachines" .Values.separateMachines
+    "updateStrategy" .Values.updateStrategy
     "identity" (include "raftstorage.identity" .)
 )) }}

@@ -88,3 +88,10 @@ def test_the_notes_warn_if_kubernetes_is_too_old_for_a_leader_zone(
 ) -> None:
     text = notes(helm, [f"leaderZone={zone}"], tmp_path, [f"--kube-version={version}"])
     assert ("leaderZone has no effect" in text) == warns
+
+
+def test_on_delete_holds_only_the_voters_restarts_and_the_notes_say_so(helm: str, tmp_path: Path) -> None:
+    expected = parse(template(helm, ["readReplicas.count=1"]))
+    stateful_set(expected)["spec"]["updateStrategy"] = {"type": "OnDelete"}
+    assert parse(template(helm, ["readReplicas.count=1", "updateStrategy=OnDelete"])) == expected
+    assert "--set updateStrategy=RollingUpdate" in notes(helm, ["updateStrategy=OnDelete"], tmp_path, [])

@@ -106,6 +106,7 @@ def test_reused_values_of_an_older_chart_leave_the_pods_as_they_are(helm: str, t
         "networkPolicy",
         "drill",
         "separateMachines",
+        "updateStrategy",
     ):
         del defaults[name]
     defaults["metrics"] = {"serviceMonitor": defaults["metrics"]["serviceMonitor"]}
