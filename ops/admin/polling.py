@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import threading
 import time
-from collections.abc import Callable, Coroutine, Iterator, Sequence
+from collections.abc import Callable, Coroutine, Iterator, Sequence, Set
 from contextlib import ExitStack, suppress
 from dataclasses import replace
 from functools import partial
@@ -16,6 +16,7 @@ import grpc.aio
 from raftstorage.node.diagnostics.status import (
     NodeStatus,
     has_quorum,
+    is_voter,
     leader_of,
     list_replies,
 )
@@ -320,8 +321,9 @@ class ClusterPoller:
     `database` is that name, and the results describe only that database.
 
     If `addresses` is None, DEFAULT_ADDRESSES are tried, and those without a node are omitted from the results.
-    Discovered members that do not respond but are connected to the leader are omitted too, because they run in a
-    network that this machine cannot reach. Raises ValueError for a malformed address.
+    Discovered members that do not respond but are connected to the leader are omitted too, because they may run
+    in a network that this machine cannot reach. Such a voter is listed if other members respond at their own
+    addresses. Raises ValueError for a malformed address.
     """
 
     def __init__(self, addresses: str | None) -> None:
@@ -358,9 +360,8 @@ class ClusterPoller:
         leader = leader_of(statuses)
         members = {peer.address: peer for _, peer in iter_peers(statuses if leader is None else [leader])}
 
-        # If other members respond at their own addresses, a refused connection is no matter of routing.
-        responding = {status.address for status in statuses if status.reply is not None}
-        if not members.keys() & responding - self._client.relayed:
+        is_routed = self._reaches_members_directly(statuses, members.keys())
+        if not is_routed:
             running = {address for address, peer in members.items() if peer.connected} - {*self._given}
             statuses = [
                 replace(each, error=NO_PATH) if each.has_exited and each.address in running else each
@@ -373,9 +374,20 @@ class ClusterPoller:
                 return True
             if (member := members.get(status.address)) is None:
                 return False
-            return asked_for or status.has_exited or leader is None or not member.connected
+            if asked_for or status.has_exited or leader is None or not member.connected:
+                return True
+            return is_routed and is_voter(member)  # the leader takes some seconds to notice a dead machine
 
         return [status for status in statuses if matters(status)]
+
+    def _reaches_members_directly(self, statuses: Sequence[NodeStatus], peers: Set[str]) -> bool:
+        """Return whether members respond at their own addresses, so that a failed query is no matter of routing.
+
+        `peers` has the addresses of the leader's peers. The leader's own address counts only if it was discovered,
+        because it may be the only address that leads into the cluster's network.
+        """
+        direct = {each.address for each in statuses if each.reply is not None} - self._client.relayed
+        return any(each in peers or each not in self._given for each in direct - self._client.misdirected)
 
     def _discover(self, statuses: list[NodeStatus], query: Query) -> list[NodeStatus]:
         """Return `statuses`, and the statuses of all other members that the nodes report."""
