@@ -12,13 +12,18 @@ from .installation import Adviser
 from .status import NodeStatus, find_leader_reply, list_replies
 
 _SAME_OPTION = "run all voters with the same --leader-zone, unless you want to keep leadership away from one"
+_CHECK_POD_ZONES = "check the value leaderZone, and the label topology.kubernetes.io/zone of the voters' pods"
+_GIVE_PODS_ZONES = (
+    "unset the value leaderZone, or give the pods a zone. They get it when they are created, on Kubernetes "
+    "1.35 or later, from their machine's label topology.kubernetes.io/zone"
+)
 
 
 def check_leader_zone(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
     """Yield at most one finding. It is advisory, because a distant leader only makes commits slower."""
     if (leader := find_leader_reply(statuses)) is None:
         return
-    voters = (reply for reply in list_replies(statuses) if reply.role != "learner")
+    voters = [reply for reply in list_replies(statuses) if reply.role != "learner"]
     wanted = next(filter(None, (reply.zone.leader_zone for reply in (leader, *voters))), "")
     if wanted in ("", leader.zone.zone):
         return
@@ -27,19 +32,19 @@ def check_leader_zone(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
         text = f"{subject} may be outside the preferred zone {wanted!r}: its release has no --leader-zone"
         yield Finding(text, "finish the upgrade of all nodes", advisory=True)
         return
-    reason, advice = _explain(leader.zone, Adviser.from_statuses(statuses))
+    set_zone = Adviser.from_statuses(statuses).choose(
+        "check each voter's --zone, and the spelling of --leader-zone",
+        chart=_CHECK_POD_ZONES if any(reply.zone.zone for reply in voters) else _GIVE_PODS_ZONES,
+    )
+    reason, advice = _explain(leader.zone, set_zone)
     yield Finding(f"{subject} is outside the preferred zone {wanted!r}: {reason}", advice, advisory=True)
 
 
-def _explain(status: ZoneStatus, adviser: Adviser) -> tuple[str, str]:
-    """Return the reason and the advice for the leader's status."""
+def _explain(status: ZoneStatus, set_zone: str) -> tuple[str, str]:
+    """Return the reason and the advice for the leader's status. `set_zone` advises on a missing zone."""
     if not status.leader_zone:
         return "it runs without --leader-zone", _SAME_OPTION
     node, wait = f"node {status.node_id}", f"wait {format_duration(status.seconds)}"
-    set_zone = adviser.choose(
-        "check each voter's --zone, and the spelling of --leader-zone",
-        chart="check the value leaderZone, and the label topology.kubernetes.io/zone of the voters' pods",
-    )
     explanations = {
         ZoneStatus.NONE: (f"it is about to hand over to {node}", "wait a moment"),
         ZoneStatus.NO_VOTER: ("no voter has that zone", set_zone),

@@ -57,7 +57,19 @@ def test_every_obstacle_has_a_case() -> None:
     assert set(ZoneStatus.Obstacle.keys()) <= CASES.keys()
 
 
-def test_the_advice_names_the_chart_value() -> None:
-    statuses = outside(ZoneStatus.NO_VOTER)
-    statuses[0].reply.installation.helm_release = "db/demo"
-    assert "leaderZone" in diagnose(statuses)[0].advice
+@pytest.mark.parametrize("obstacle", [ZoneStatus.NO_VOTER, ZoneStatus.UNKNOWN_ZONE])
+@pytest.mark.parametrize(
+    ("release", "zones", "expected"),
+    [
+        ("", ("", ""), "each voter's --zone"),
+        ("db/demo", ("b", "b"), "check the value leaderZone"),
+        ("db/demo", ("", "b"), "check the value leaderZone"),
+        ("db/demo", ("", ""), "Kubernetes 1.35"),
+    ],
+)
+def test_the_advice_fits_the_installation(
+    obstacle: int, release: str, zones: tuple[str, str], expected: str
+) -> None:
+    statuses = cluster(ZoneStatus(zone=zones[0], leader_zone="a", obstacle=obstacle), ZoneStatus(zone=zones[1]))
+    statuses[0].reply.installation.helm_release = release
+    assert expected in diagnose(statuses)[0].advice
