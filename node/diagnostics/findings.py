@@ -15,6 +15,7 @@ from .data_findings import check_databases
 from .finding import Finding
 from .installation import Adviser
 from .job_findings import check_jobs
+from .machine_findings import check_machines
 from .problems import split_problem
 from .status import (
     MAX_STALL_SECONDS,
@@ -34,6 +35,7 @@ from .status import (
     has_quorum,
     is_voter,
     list_replies,
+    list_voters,
 )
 from .zone_findings import check_leader_zone
 
@@ -98,6 +100,7 @@ def diagnose(statuses: Sequence[NodeStatus]) -> list[Finding]:
         *_check_contention(statuses),
         *check_databases(statuses),
         *check_jobs(statuses),
+        *check_machines(statuses),
         *check_leader_zone(statuses),
     ]
     return sorted(found, key=lambda finding: not finding.grave)
@@ -187,7 +190,7 @@ def _quorum_advice(statuses: Sequence[NodeStatus]) -> str:
     """Return the advice for a cluster that has no quorum, although some nodes respond."""
     answered = [status for status in statuses if status.reply is not None]
     replies = list_replies(statuses)
-    voters = _count_voters(replies[0])
+    voters = len(list_voters(replies[0]))
     needed, first = voters // 2 + 1, answered[0].name
     if stalled := ", ".join(map(str, sorted(find_stalled_nodes(statuses)))):
         return f"{needed} of {voters} voters must store new entries, so check the disk of node {stalled}"
@@ -251,7 +254,11 @@ def _report_unreachable(status: NodeStatus, statuses: Sequence[NodeStatus]) -> F
     if status.is_pending:
         return Finding(f"waiting for the first response of {status.name}", "wait a moment", advisory=True)
     text = status.describe_failure()
-    advice = "check its machine, its log and the network. If its process has exited, start it"
+    adviser = Adviser.from_statuses(statuses)
+    advice = adviser.choose(
+        "check its machine, its log and the network. If its process has exited, start it",
+        chart=adviser.start_node(),
+    )
     if status.denied:
         advice = _denial_advice(status, statuses)
     elif problem := _find_join_problem(status):
@@ -261,12 +268,15 @@ def _report_unreachable(status: NodeStatus, statuses: Sequence[NodeStatus]) -> F
         return Finding(
             f"{status.name} is in no cluster yet", "start the nodes that its log says it is waiting for"
         )
-    elif DNS_ERROR in status.error:
+    elif _has_unknown_name(status, statuses):
         advice = "correct the address, or add the name to DNS"
     elif status.has_exited:
-        advice = Adviser.from_statuses(statuses).start_node()
+        advice = adviser.start_node()
     elif any(peer.connected and _is_same_node(status, peer) for peer in _list_peers(statuses)):
-        advice = "it is connected to the cluster, so check its load, and the network between it and this machine"
+        advice = (
+            "it is connected to the cluster, or has failed only seconds ago. If this message stays, check its "
+            "load, and the network between it and this machine"
+        )
     return Finding(text, advice)
 
 
@@ -293,12 +303,18 @@ def _is_same_node(status: NodeStatus, peer: pb.PeerStatus) -> bool:
     return node_id == peer.node_id if node_id else status.address == peer.address
 
 
-def _is_down(status: NodeStatus, peer: pb.PeerStatus) -> bool:
+def _has_unknown_name(status: NodeStatus, statuses: Sequence[NodeStatus]) -> bool:
+    """Return whether a DNS error needs a correction. A member's pod has no name while it waits for a machine."""
+    is_member = any(_is_same_node(status, peer) for peer in _list_peers(statuses))
+    return DNS_ERROR in status.error and not (is_member and Adviser.from_statuses(statuses).helm_release)
+
+
+def _is_down(status: NodeStatus, peer: pb.PeerStatus, statuses: Sequence[NodeStatus]) -> bool:
     """Return whether `status` belongs to the leader's `peer`, and neither the leader nor this machine reaches it.
 
-    A TLS error, a DNS error or an empty data directory needs its own advice, and so does not count.
+    A TLS error, an unknown name or an empty data directory needs its own advice, and so does not count.
     """
-    has_other_cause = status.denied or _is_waiting_to_join(status) or DNS_ERROR in status.error
+    has_other_cause = status.denied or _is_waiting_to_join(status) or _has_unknown_name(status, statuses)
     return _is_same_node(status, peer) and status.reply is None and not peer.connected and not has_other_cause
 
 
@@ -320,11 +336,6 @@ def _count_connected_voters(reply: pb.StatusReply) -> int:
     return 1 + sum(peer.connected and is_voter(peer) for peer in reply.peers)
 
 
-def _count_voters(reply: pb.StatusReply) -> int:
-    own = 0 if reply.role == "learner" else 1
-    return own + sum(map(is_voter, reply.peers))
-
-
 def _check_members(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
     """Report the problems with followers that the leader knows about."""
     if (reply := find_leader_reply(statuses)) is None:
@@ -340,7 +351,7 @@ def _check_members(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
         name = f"node {peer.node_id}" + (f" at {peer.address}" if peer.address else "")
         more, is_grave = (margin, spare <= 0) if is_voter(peer) else ("", False)
         if not peer.connected:
-            silent = " does not respond and" if any(_is_down(status, peer) for status in statuses) else ""
+            silent = " does not respond and" if any(_is_down(each, peer, statuses) for each in statuses) else ""
             missed = f", and is missing the commits of the last {peer.lag_seconds:,.0f} s"
             yield Finding(
                 f"{name}{silent} is not connected to the leader{missed if peer.lag_seconds >= 1 else ''}{more}",
@@ -383,7 +394,7 @@ def _disconnected_advice(peer: pb.PeerStatus, statuses: Sequence[NodeStatus]) ->
         return "another node is connected to it, so check whether it hangs, and its network to the leader"
     if (adviser := Adviser.from_statuses(statuses)).helm_release:
         return (
-            f"{adviser.start_node()}. If its volume is lost, delete its claim and its pod "
+            f"{adviser.start_node()}. If its machine or its volume is lost for good, replace it "
             "(docs/operations/kubernetes-operations.md, Replace a volume)"
         )
     first = adviser.start_node() if has_exited else "check its machine and the network"
@@ -459,7 +470,7 @@ def _check_nodes(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
         if status.reply is not None:
             yield from _check_restarts(status.reply)
             yield from _report_problems(status.reply, silent)
-        elif leader is None or not any(_is_down(status, peer) for peer in peers):  # see `_check_members`
+        elif leader is None or not any(_is_down(status, peer, statuses) for peer in peers):  # see `_check_members`
             yield _report_unreachable(status, statuses)
     clocks = sorted(
         (each.reply.clock, each.name) for each in statuses if each.reply is not None and each.reply.clock

@@ -45,7 +45,7 @@ class Adviser:
         return self.choose("start it, or check its log", chart=f"check its pod ({self.list_pods()})")
 
     def list_pods(self) -> str:
-        return f"kubectl get pods {self._selector}"
+        return f"kubectl get pods {self._selector} -o wide"
 
     @property
     def _selector(self) -> str:

@@ -118,6 +118,12 @@ def is_voter(peer: pb.PeerStatus) -> bool:
     return peer.member_role in ("", "voter")
 
 
+def list_voters(reply: pb.StatusReply) -> set[int]:
+    """Return the ids of the voters that a node knows of, including its own."""
+    own = set() if reply.role == "learner" else {reply.node_id}
+    return own | {peer.node_id for peer in reply.peers if is_voter(peer)}
+
+
 def find_stalled_nodes(statuses: Sequence[NodeStatus]) -> set[int]:
     """Return the ids of the nodes that store no entries, according to themselves or to the leader.
 
@@ -141,7 +147,7 @@ def has_quorum(statuses: Sequence[NodeStatus]) -> bool:
     if reply is None or not reply.leader_id:
         return False
     others = [peer for peer in reply.peers if is_voter(peer)]
-    voters = {peer.node_id for peer in others} | (set() if reply.role == "learner" else {reply.node_id})
+    voters = list_voters(reply)
     view = (reply.cluster_id, reply.leader_id, reply.term)
     following = {each.node_id for each in replies if (each.cluster_id, each.leader_id, each.term) == view}
     # The other nodes may not have noticed yet that a process has exited.
