@@ -48,6 +48,8 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     group = parser.getgroup("raftstorage")
     group.addoption("--seed", type=int, default=DEFAULT_SEED, help="seed of randomized tests (default: 1)")
     group.addoption("--thorough", action="store_true", help="also run the tests that are too slow for CI")
+    group.addoption("--quick", action="store_true", help="leave out slow tests, and most that start nodes")
+    group.addoption("--record-durations", action="store_true", help="record which tests are too slow for --quick")
     group.addoption("--reverse-files", action="store_true", help="run the test files in reverse order")
     group.addoption(
         "--growth-rounds", type=int, default=1, help="rounds of 1 -> 3 -> 5 -> 3 -> 1 nodes (default: 1)"
@@ -163,7 +165,9 @@ def pytest_configure(config: pytest.Config) -> None:
     _restore_signals()
     _partition_ports()
     _partition_uploads()
-    for plugin in ("tiers", "watchdog"):
+    plugins = {"tiers": True, "watchdog": True}
+    plugins |= {"durations": config.option.record_durations, "quick": config.option.quick}
+    for plugin in filter(plugins.get, plugins):
         config.pluginmanager.import_plugin(f"tests.support.{plugin}")
     gc.set_threshold(GC_THRESHOLD)
     _configure_hypothesis(config)

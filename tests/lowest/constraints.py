@@ -3,7 +3,7 @@
 import tomllib
 from pathlib import Path
 
-DEVELOPMENT_EXTRAS = ("docs", "test")
+DEVELOPMENT_EXTRAS = ("docs", "test", "test-quick")
 
 project = tomllib.loads((Path(__file__).parents[2] / "pyproject.toml").read_text())["project"]
 extras = [group for name, group in project["optional-dependencies"].items() if name not in DEVELOPMENT_EXTRAS]

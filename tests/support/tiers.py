@@ -51,7 +51,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 
 def pytest_collection_finish() -> None:
-    with suppress(ImportError):  # the environment for Python 3.14 has no matplotlib
+    with suppress(ImportError):  # a quick run and the environment for Python 3.14 have no matplotlib
         import matplotlib.font_manager  # noqa: F401 - on a new machine, the first import runs `fc-list`
     from raftstorage.node.embedded.node import EmbeddedNode
     from raftstorage.node.node import Node

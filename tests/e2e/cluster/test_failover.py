@@ -45,6 +45,25 @@ class Listener:
     untransform_record_data = transform_record_data
 
 
+@pytest.mark.quick
+def test_an_application_continues_after_its_leader_is_killed(
+    cluster: LocalCluster, open_storage: Callable[..., Any]
+) -> None:
+    db = ZODB.DB(open_storage(cluster.addresses))
+    with db.transaction() as connection:
+        connection.root()["notes"] = ["before"]
+    dead = cluster.leader(timeout=FAILOVER)
+    cluster.kill(dead)
+
+    with db.transaction() as connection:
+        connection.root()["notes"] = [*connection.root()["notes"], "after"]
+    assert cluster.leader(timeout=FAILOVER) != dead
+
+    cluster.start(dead)
+    with ZODB.DB(open_storage(cluster.addresses, consistency="latest")).transaction() as connection:
+        assert connection.root()["notes"] == ["before", "after"]
+
+
 def test_latest_sees_the_last_commit_of_a_killed_leader(
     cluster: LocalCluster, open_storage: Callable[..., Any]
 ) -> None:

@@ -28,13 +28,12 @@ from raftstorage.client import (
 from raftstorage.client import open as open_database
 from raftstorage.client.migrations import runner
 from raftstorage.client.migrations.state import ROOT_KEY
-from relstorage.adapters.sqlite.adapter import Sqlite3Adapter
-from relstorage.options import Options
-from relstorage.storage import RelStorage
 from ZODB.DemoStorage import DemoStorage
 from ZODB.FileStorage import FileStorage
 from ZODB.MappingStorage import MappingStorage
 from ZODB.POSException import ReadConflictError
+
+from tests.unit.client.objects.storages import relstorage
 
 pytestmark = pytest.mark.integration
 
@@ -307,11 +306,6 @@ def test_a_stalled_run_is_taken_over(db: Database, monkeypatch: pytest.MonkeyPat
     assert all((state.is_waiting, state.total) == (state.waits, state.of) for state in on_progress)
     assert state.objects == MANY
     assert prices(db) == DOUBLED
-
-
-def relstorage(directory: Path, *, history: bool) -> Any:
-    options = Options(keep_history=history)
-    return RelStorage(Sqlite3Adapter(str(directory), pragmas={}, options=options), options=options)
 
 
 @pytest.mark.parametrize(

@@ -278,13 +278,13 @@ def test_an_object_that_cannot_be_put_back_consistently_is_refused(db_address, c
 
 
 def test_part_of_a_zope_site_is_refused(db_address):
-    application = pytest.importorskip("OFS.Application")
+    from OFS.Application import Application
     from OFS.Folder import Folder
     from ZODB import DB
 
     with closing(DB(ClientStorage(db_address))) as zope:
         with zope.transaction() as connection:
-            top = connection.root()["Application"] = application.Application()
+            top = connection.root()["Application"] = Application()
             top._setObject("site", Folder("site"))
             top.site._setObject("reports", Folder("reports"))
         tid = zope.lastTransaction()

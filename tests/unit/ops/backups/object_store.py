@@ -13,8 +13,6 @@ from contextlib import suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any, NamedTuple
 
-from moto.server import ThreadedMotoServer
-
 #: The format of an S3 error document.
 _ERROR = "<?xml version='1.0'?>\n<Error><Code>{}</Code><Message>{}</Message></Error>"
 
@@ -62,6 +60,8 @@ class ObjectStore:
     """
 
     def __init__(self, tls: ssl.SSLContext | None = None, behind: tuple[str, int] | None = None) -> None:
+        from moto.server import ThreadedMotoServer  # a quick run imports this module without moto
+
         self._moto = None if behind else ThreadedMotoServer("127.0.0.1", 0, verbose=False)
         if self._moto:
             self._moto.start()

@@ -14,10 +14,7 @@ from contextlib import ExitStack, closing, contextmanager
 from email.utils import formatdate
 from pathlib import Path
 
-import boto3
 import pytest
-from botocore.config import Config
-from botocore.exceptions import BotoCoreError, ClientError
 from raftstorage.ops.local import free_ports
 
 CACHE = Path(__file__).resolve().parents[4] / ".cache"
@@ -36,6 +33,8 @@ def find_program(name, directory, advice):
 @contextmanager
 def run_server(command, directory, prepare, environment=None):
     """Run `command`, and call `prepare` until the server accepts it."""
+    from botocore.exceptions import BotoCoreError, ClientError  # a quick run imports this module without botocore
+
     log = directory / "server.log"
     with log.open("wb") as output:
         process = subprocess.Popen(
@@ -64,6 +63,9 @@ def run_server(command, directory, prepare, environment=None):
 @contextmanager
 def seaweedfs(directory, host="127.0.0.1", options=()):
     """Yield the URL of a bucket, and the environment variables that give access to it. S3 listens on `host`."""
+    import boto3
+    from botocore.config import Config
+
     weed = find_program("weed", "seaweedfs/bin", "tests/run installs SeaweedFS where micromamba is available")
     names = [f"{server}.port{kind}" for server in SEAWEEDFS_SERVERS for kind in ("", ".grpc")]
     ports = dict(zip(names, free_ports(len(names)), strict=True))

@@ -141,7 +141,9 @@ def test_a_large_collection_is_searched_by_id_instead_of_label(
 
 
 def test_table_shows_persistent_lists_and_zope_dates(tmp_path: Any) -> None:
-    zope_date = pytest.importorskip("DateTime").DateTime("2026-12-26 11:30:00 GMT+1")
+    from DateTime import DateTime
+
+    zope_date = DateTime("2026-12-26 11:30:00 GMT+1")
     with open_database(f"embedded:{tmp_path / 'data'}") as db:
         with db.transaction() as connection:
             for name in "ab":

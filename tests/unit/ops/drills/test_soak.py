@@ -195,7 +195,7 @@ def test_sparkline_spans_minimum_to_maximum() -> None:
 
 
 def test_plot_is_written(tmp_path: Path) -> None:
-    pytest.importorskip("matplotlib")
+    import matplotlib  # noqa: F401 - a quick run skips the test here
     from raftstorage.ops.drills.soak_plot import plot
     from raftstorage.ops.output.errors import CommandError
 
