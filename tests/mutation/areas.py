@@ -564,7 +564,10 @@ OTHER_AREAS = (
         "the Helm chart",
         Group("helm/raftstorage/files/alerts.yaml helm/raftstorage/files/dashboard.json", "helm"),
         Group("helm/raftstorage/files", "../e2e/compatibility/test_chart_scripts"),
-        Group("helm/examples", "../architecture/test_plone_constraints ../e2e/frameworks/test_plone_recipes"),
+        Group(
+            "helm/examples",
+            "helm/test_plone_example ../architecture/test_plone_constraints ../e2e/frameworks/test_plone_recipes",
+        ),
         Group(
             "helm",
             """../e2e/helm/test_helm ../e2e/helm/test_helm_defaults ../architecture/test_reference

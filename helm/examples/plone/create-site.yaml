@@ -1,4 +1,4 @@
-# Creates the site in the empty database `shop`. It changes nothing if the site exists.
+# Creates the site /Plone in the database `shop`. It adds nothing if the database has a Plone site.
 apiVersion: batch/v1
 kind: Job
 metadata: {name: create-site}

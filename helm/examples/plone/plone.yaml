@@ -15,6 +15,14 @@ spec:
       automountServiceAccountToken: false
       enableServiceLinks: false
       securityContext: {runAsNonRoot: true, fsGroup: 10001, seccompProfile: {type: RuntimeDefault}}
+      affinity:
+        podAntiAffinity:
+          preferredDuringSchedulingIgnoredDuringExecution:
+            - weight: 100
+              podAffinityTerm:
+                topologyKey: kubernetes.io/hostname
+                labelSelector:
+                  matchLabels: {app: plone}
       initContainers:
         - name: wait-for-site
           image: REGISTRY/plone-site:1
@@ -31,13 +39,17 @@ spec:
             - name: RAFTSTORAGE_URI
               value: "raftstorage://objects-raftstorage-write:7441/shop?metrics_address=0.0.0.0:9442"
             - {name: RAFTSTORAGE_TLS, value: /tls}
+            # Reads prefer the nodes in this zone. Before Kubernetes 1.35, a pod has no such label, and so no zone.
+            - name: RAFTSTORAGE_ZONE
+              valueFrom:
+                fieldRef: {fieldPath: "metadata.labels['topology.kubernetes.io/zone']"}
           ports: [{name: http, containerPort: 8080}, {name: metrics, containerPort: 9442}]
           # Keep serving until the Service has stopped sending requests to this pod.
           lifecycle:
             preStop:
               exec: {command: [sleep, "5"]}
           startupProbe:
-            httpGet: {path: /Plone/ok, port: http}
+            httpGet: {path: /ok, port: http}
             periodSeconds: 5
             timeoutSeconds: 10
             failureThreshold: 120
@@ -68,3 +80,11 @@ metadata: {name: plone}
 spec:
   selector: {app: plone}
   ports: [{name: http, port: 8080, targetPort: http}]
+---
+apiVersion: policy/v1
+kind: PodDisruptionBudget
+metadata: {name: plone}
+spec:
+  maxUnavailable: 1
+  selector:
+    matchLabels: {app: plone}

@@ -1,7 +1,8 @@
-"""Waits until the site /Plone exists. Zope must not start earlier, or it would conflict with `create_site.py`."""
+"""Waits until the database has a Plone site. If Zope started earlier, it would conflict with `create_site.py`."""
 
 import os
 import time
+from typing import Any
 
 import ZODB
 from raftstorage.client.config.uri import resolve_cluster
@@ -9,12 +10,18 @@ from ZODB.utils import z64
 
 POLL_SECONDS = 2
 
+
+def has_site(folder: Any) -> bool:
+    """Return whether a Plone site is in this Zope folder, or in a folder below it."""
+    return bool(folder.objectIds("Plone Site")) or any(map(has_site, folder.objectValues("Folder")))
+
+
 open_storage, _ = resolve_cluster(os.environ["RAFTSTORAGE_URI"], read_only=True)
 storage = open_storage()
-print("waiting until the site /Plone exists", flush=True)  # noqa: T201
+print("waiting until the database has a Plone site", flush=True)  # noqa: T201
 while storage.lastTransaction() == z64:
     time.sleep(POLL_SECONDS)
 with ZODB.DB(storage).transaction() as connection:
-    while "Plone" not in connection.root().get("Application", ()):
+    while (app := connection.root().get("Application")) is None or not has_site(app):
         time.sleep(POLL_SECONDS)
         connection.sync()
