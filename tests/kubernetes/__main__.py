@@ -8,18 +8,17 @@ import signal
 import subprocess
 import sys
 import tempfile
+import threading
 from pathlib import Path
-from typing import Annotated
+from typing import IO, Annotated
 
 import typer
 
 from tests.e2e.charts import pinned_helm
-from tests.kubernetes import binaries, images
-from tests.kubernetes.checks import CHECKS, WITH_PLONE
+from tests.kubernetes import binaries, cgroups, images
+from tests.kubernetes.checks import CHECKS, WITH_PLONE, WITH_PREVIOUS
 from tests.kubernetes.machine import KUBELET_SYSCTLS
 from tests.support.downloads import download_tool
-
-CGROUPS = Path("/sys/fs/cgroup")
 
 
 def main(
@@ -32,6 +31,14 @@ def main(
         Path | None,
         typer.Option(help="Use this image archive, such as CACHE/raftstorage.tar, and the other images in CACHE."),
     ] = None,
+    keep: Annotated[
+        bool,
+        typer.Option(
+            "--keep",
+            help="Keep the cluster until standard input ends. Each line of input names a check to run with its "
+            "current code, or CHECK:STEP to resume a check that has steps.",
+        ),
+    ] = False,
 ) -> None:
     """Start Kubernetes in separate Linux namespaces, install the chart, and check its guarantees.
 
@@ -46,7 +53,7 @@ def main(
     cache.mkdir(parents=True, exist_ok=True)
     programs = binaries.install(cache)
     archives = [images.pause(cache), image.absolute() if image else images.product(cache, base)]
-    for name, users, build in (("plone", WITH_PLONE, images.plone), ("upgrade", {"upgrade"}, images.previous)):
+    for name, users, build in (("plone", WITH_PLONE, images.plone), ("upgrade", WITH_PREVIOUS, images.previous)):
         if users.intersection(names or CHECKS):
             archive = cache / f"{name}.tar"
             if not (image and archive.is_file()):
@@ -61,11 +68,11 @@ def main(
         if "alerts" in (names or CHECKS):
             (helms / "prometheus").symlink_to(download_tool("prometheus.py") / "prometheus")
         os.environ["PATH"] = f"{helms}:{programs}:{Path(sys.executable).parent}:{os.environ['PATH']}"
-        arguments = [directory, os.pathsep.join(map(str, archives)), *(names or CHECKS)]
+        arguments = [directory, os.pathsep.join(map(str, archives)), "keep" if keep else "", *(names or CHECKS)]
         try:
-            status = _run_in_namespaces([sys.executable, "-m", "tests.kubernetes.runner", *arguments])
+            status = _run_in_namespaces([sys.executable, "-m", "tests.kubernetes.runner", *arguments], keep)
         finally:
-            _remove_cgroups()
+            cgroups.remove(Path(directory))
     if _read_sysctls() != sysctls:
         typer.echo(f"the host's sysctls have changed from {sysctls} to {_read_sysctls()}", err=True)
         raise typer.Exit(1)
@@ -89,26 +96,30 @@ def _read_sysctls() -> dict[str, str]:
     return {name: Path("/proc/sys", name).read_text().strip() for name in KUBELET_SYSCTLS}
 
 
-def _run_in_namespaces(command: list[str]) -> int:
+def _run_in_namespaces(command: list[str], forwards_input: bool) -> int:
     """Run `command` as PID 1 of new namespaces, so that every process it starts exits with it.
 
     The command exits when its standard input closes, and therefore when this process exits.
     """
     unshare = ["unshare", "--net", "--mount", "--pid", "--mount-proc", "--fork", "--kill-child"]
     child = subprocess.Popen([*unshare, *command], cwd=images.ROOT, stdin=subprocess.PIPE, start_new_session=True)
+    assert child.stdin
+    if forwards_input:
+        namespaces = f"--target={child.pid} --net --mount --pid=/proc/{child.pid}/ns/pid_for_children"
+        typer.echo(f"for a shell in the cluster's namespaces, run: nsenter {namespaces}")
+        threading.Thread(target=_forward_input, args=[child.stdin], daemon=True).start()
     try:
         return child.wait()
     finally:
-        if child.stdin:
-            child.stdin.close()
+        child.stdin.close()
         child.wait()
 
 
-def _remove_cgroups() -> None:
-    """Remove the cgroups that the kubelet created for pods. They are empty by now."""
-    for top in CGROUPS.glob("*/kubepods"):
-        for directory, _, _ in os.walk(top, topdown=False):
-            Path(directory).rmdir()
+def _forward_input(pipe: IO[bytes]) -> None:
+    with pipe:
+        while data := os.read(sys.stdin.fileno(), 4096):
+            pipe.write(data)
+            pipe.flush()
 
 
 if __name__ == "__main__":

@@ -16,8 +16,8 @@ from tests.kubernetes import manual
 from tests.kubernetes.manual import ROOT
 
 NAME = f"docker.io/library/raftstorage:{SOFTWARE_VERSION}"
-#: The commit of the release from which the check `upgrade` starts, and the tag of its image.
-PREVIOUS, PREVIOUS_TAG = "907b9368", "previous"
+#: The commit of the release from which upgrades start, and the tag of its image.
+PREVIOUS, PREVIOUS_TAG = "b0d0b6b8", "previous"
 PAUSE = "localhost/pause:1"
 PAUSES = """
 #include <signal.h>
@@ -84,7 +84,8 @@ def plone(archive: Path, base: str) -> None:
             "BASE": base or _debian(archive.parent),
             "ARCHIVE": str(archive),
         }
-        script = MOCK_DOCKER + manual.block("-t REGISTRY/plone-site")
+        # ZEO stands for a site's add-ons, and lets the same image run the site that is moved.
+        script = MOCK_DOCKER + manual.block("-t REGISTRY/plone-site").replace(" Plone ", " Plone ZEO ")
         subprocess.run(["bash", "-ec", script], cwd=checkout, env=os.environ | variables, check=True)
 
 

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import importlib
 import os
+import queue
 import sys
 import threading
 import time
@@ -14,11 +16,14 @@ from functools import partial
 from pathlib import Path
 
 from tests.kubernetes import manual
-from tests.kubernetes.checks import CHECKS, EXCLUSIVE, LANES, WITH_OBJECT_STORE
+from tests.kubernetes.checks import EXCLUSIVE, LANES, WITH_OBJECT_STORE
 from tests.kubernetes.images import NAME as IMAGE
 from tests.kubernetes.machine import Machine
 from tests.kubernetes.recovery import object_store
 from tests.kubernetes.release import Release, report
+
+#: The modules that hold the state of the cluster, and are therefore never loaded again.
+CLUSTER_MODULES = {f"tests.kubernetes.{name}" for name in ("api", "machine", "workers")}
 
 
 @contextmanager
@@ -32,9 +37,10 @@ def step(name: str) -> Iterator[None]:
 def run_lane(objects: Release, names: Iterable[str]) -> bool:
     """Run checks in order, and return whether all passed. Stops at a failure, which may leave any state behind."""
     try:
-        for name in names:
+        checks = importlib.import_module("tests.kubernetes.checks").CHECKS  # see `run_on_request`
+        for name, *first_step in (each.split(":") for each in names):
             with step(name):
-                CHECKS[name](objects)
+                checks[name](objects, *first_step)
     except Exception:
         report(f"FAILED\n{traceback.format_exc()}")
         print_diagnostics(objects)
@@ -66,14 +72,29 @@ def print_diagnostics(objects: Release) -> None:
     print(objects.sh(f"for each in $(kubectl get ns -o jsonpath='{{..metadata.name}}'); do {logs}; done"))
 
 
-def exit_when_stdin_closes() -> None:
-    """Exit when the parent process is gone. This also terminates all other processes in the namespaces."""
-    os.read(sys.stdin.fileno(), 1)
+def read_requests(requests: queue.SimpleQueue[str]) -> None:
+    """Queue the lines of standard input, and exit at its end, which terminates everything in the namespaces."""
+    with open(sys.stdin.fileno(), closefd=False) as lines:  # `sys.stdin` would be locked when Python exits
+        for line in lines:
+            requests.put(line)
     os._exit(1)
 
 
-def main(directory: str, archives: str, *names: str) -> int:
-    threading.Thread(target=exit_when_stdin_closes, daemon=True).start()
+def run_on_request(objects: Release, requests: queue.SimpleQueue[str]) -> None:
+    """Run the requested checks for ever, each time with the code that is on disk then."""
+    while True:
+        print("the cluster is kept: enter CHECK or CHECK:STEP", flush=True)
+        names = requests.get().split()
+        for module in [each for each in sys.modules if each.startswith("tests.kubernetes.")]:
+            if module not in CLUSTER_MODULES:
+                del sys.modules[module]
+                vars(sys.modules["tests.kubernetes"]).pop(module.rpartition(".")[2], None)
+        run_lane(objects, names)
+
+
+def main(directory: str, archives: str, keep: str, *names: str) -> int:
+    requests: queue.SimpleQueue[str] = queue.SimpleQueue()
+    threading.Thread(target=read_requests, args=[requests], daemon=True).start()
     with step("start Kubernetes"):
         objects = Release(Machine(Path(directory), [*map(Path, archives.split(os.pathsep))]), "objects")
     with step("install"):
@@ -84,7 +105,9 @@ def main(directory: str, archives: str, *names: str) -> int:
         ThreadPoolExecutor() as threads,
     ):
         passed = run_lane(objects, first) and all(list(threads.map(partial(run_lane, objects), lanes)))
-    print("all checks passed" if passed else "a check failed")
+        print("all checks passed" if passed else "a check failed")
+        if keep:
+            run_on_request(objects, requests)
     return 0 if passed else 1
 
 
