@@ -35,6 +35,11 @@ def span(containing: str, page: str = CHART_PAGES, **placeholders: str) -> str:
     return _fill(_only([each for each in spans if containing in each], containing), placeholders)
 
 
+def inline_values(containing: str) -> Object:
+    """Return the parsed YAML of the only inline code that contains the given text."""
+    return dict(yaml.safe_load(span(containing)))
+
+
 def _read(page: str) -> str:
     return "\n".join(path.read_text() for path in sorted((ROOT / "docs" / "operations").glob(page)))
 

@@ -11,7 +11,7 @@ from contextlib import ExitStack
 
 from tests.kubernetes import manual
 from tests.kubernetes.images import NAME as IMAGE
-from tests.kubernetes.machine import SOCKET, eventually, resolve
+from tests.kubernetes.machine import eventually, resolve
 from tests.kubernetes.release import NAMESPACE, SMALL, Release, report
 
 #: The longest wait for a commit that the manual promises during planned operations.
@@ -39,7 +39,7 @@ print(db.open().root()["greeting"])
 
 def check_dns_cache(objects: Release) -> None:
     """With a 30 s DNS cache, commits continue during an upgrade, and when pods are deleted in quick succession."""
-    objects.sh(f"ctr --address {SOCKET} --namespace k8s.io images tag {IMAGE} {IMAGE.rpartition(':')[0]}:next")
+    objects.machine.tag_image(IMAGE, "next")
     by_pod = ",".join(f"{objects.host(pod)}:7441" for pod in objects.pods())
 
     def outdated_names() -> list[str]:
@@ -143,7 +143,7 @@ def check_replace_volume(objects: Release) -> None:
     claim = f"{NAMESPACE}/persistentvolumeclaims/data-objects-raftstorage-1"
     uid = objects.api.call("GET", claim)["metadata"]["uid"]
     with objects.writer():
-        objects.sh(manual.block("--wait=false"))
+        objects.sh(manual.block("--wait=false", POD="objects-raftstorage-1"))
         eviction = {"apiVersion": "policy/v1", "kind": "Eviction", "metadata": {"name": "objects-raftstorage-0"}}
         assert objects.api.status("POST", f"{NAMESPACE}/pods/objects-raftstorage-0/eviction", eviction) == 429
         objects.wait_ready()

@@ -6,23 +6,24 @@ import base64
 import itertools
 import json
 import re
-import secrets
 import threading
 import time
 import urllib.request
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
+from http.client import HTTPException
+from urllib.error import HTTPError
 
 from tests.kubernetes import manual
 from tests.kubernetes.api import Object
 from tests.kubernetes.images import NAME as IMAGE
-from tests.kubernetes.machine import DOMAIN, SOCKET, eventually
+from tests.kubernetes.machine import DOMAIN, SECONDS, eventually
 from tests.kubernetes.release import Release, fetch, report
 
 #: The most commands that the manual may need for TLS, an encrypted backup, packs and one site.
 MAX_COMMANDS = 14
-PASSWORD = secrets.token_hex(16)
+PASSWORD = "dummy-password"  # noqa: S105
 #: The dummy credentials of the S3 server, by the manual's placeholders.
 STORE_KEYS = {"KEY_ID": "key", "SECRET_KEY": "secret"}
 EDITORS = 3
@@ -31,10 +32,10 @@ PAUSE_SECONDS = 2.0
 
 
 class Site:
-    """The Plone site in a namespace."""
+    """The Plone site at a URL. A request fails after `timeout` seconds of silence."""
 
-    def __init__(self, namespace: str) -> None:
-        self._url = f"http://plone.{namespace}.svc.{DOMAIN}:8080/Plone"
+    def __init__(self, url: str, timeout: float = SECONDS) -> None:
+        self._url, self._timeout = url, timeout
 
     def call(self, path: str, body: Object | None = None, method: str | None = None) -> Object:
         """Read from Plone's REST API, or send `body` to it. Raises HTTPError if the request fails."""
@@ -45,7 +46,12 @@ class Site:
         headers = {"Accept": "application/json", "Content-Type": "application/json"}
         headers["Authorization"] = f"Basic {login}"
         content = json.dumps(body).encode() if body else None
-        return fetch(urllib.request.Request(self._url + path, content, headers, method=method))  # noqa: S310
+        request = urllib.request.Request(self._url + path, content, headers, method=method)  # noqa: S310
+        return fetch(request, self._timeout)
+
+
+def service_url(namespace: str) -> str:
+    return f"http://plone.{namespace}.svc.{DOMAIN}:8080"
 
 
 def encode_file(text: str) -> Object:
@@ -57,22 +63,39 @@ def store_endpoint(objects: Release) -> str:
     return objects.sh("kubectl get secret backup-keys -o jsonpath='{.data.AWS_ENDPOINT_URL}' | base64 -d")
 
 
-def install_site(objects: Release, namespace: str, **more_values: object) -> tuple[Release, Site]:
-    """Type the section "Run Plone" in a new namespace. Its backup goes to a folder of that name."""
-    release = Release(objects.machine, "objects", namespace)
+def prepare_site(objects: Release, release: Release, **more_values: object) -> list[str]:
+    """Type the section "Run Plone" up to its secrets, in a new namespace, and return the commands.
+
+    The backup goes to a folder with the namespace's name.
+    """
     release.prepare_namespace()
-    values = manual.manifest("pack: {days", BUCKET=f"backups/{namespace}") | more_values
+    values = manual.manifest("pack: {days", BUCKET=f"backups/{release.namespace}") | more_values
     values["backup"]["env"]["AWS_ENDPOINT_URL"] = store_endpoint(objects)
-    values["resources"] = {"requests": {"cpu": "50m"}}
     (release.directory / "values.yaml").write_text(json.dumps(values))
-    commands = manual.block("plone-admin", PASSWORD=PASSWORD, NAMESPACE=namespace, **STORE_KEYS)
-    builds = [manual.block("helm test objects").splitlines()[0], manual.block("-t REGISTRY/plone-site").strip()]
-    count = len(re.split(r"(?<!\\)\n| \| | && ", "\n".join([*builds, commands.strip()])))
+    # The images were built with these commands before the cluster started.
+    builds = manual.block("helm test objects").splitlines()[:1]
+    *plone_builds, set_image = manual.block("-t REGISTRY/plone-site").splitlines()
+    commands = [set_image, manual.span("backup keygen"), secret_commands(release)]
+    release.sh("\n".join(commands))
+    return builds + plone_builds + commands
+
+
+def secret_commands(release: Release) -> str:
+    return manual.block("secret generic backup-keys", NAMESPACE=release.namespace, **STORE_KEYS).strip()
+
+
+def install_site(objects: Release, namespace: str, **more_values: object) -> tuple[Release, Site]:
+    """Type the section "Run Plone" for a new site, on one machine."""
+    release = Release(objects.machine, "objects", namespace)
+    one_machine = {"separateMachines": False, "resources": {"requests": {"cpu": "50m"}}}
+    commands = prepare_site(objects, release, **one_machine, **more_values)
+    commands.append(manual.block("plone-admin", PASSWORD=PASSWORD).strip())
+    count = len(re.split(r"(?<!\\)\n| \| | && ", "\n".join(commands)))
     report(f"{count} commands, counting both sides of a pipe")
     assert count <= MAX_COMMANDS
-    release.sh(commands)
+    release.sh(commands[-1])
     wait_for_service(release)
-    return release, Site(namespace)
+    return release, Site(f"{service_url(namespace)}/Plone")
 
 
 def wait_for_service(release: Release) -> None:
@@ -81,11 +104,15 @@ def wait_for_service(release: Release) -> None:
 
 
 @contextmanager
-def edit_pages(site: Site, folder: str) -> Iterator[None]:
-    """Keep adding pages to a new folder. No request may fail, and every page must exist at the end."""
+def edit_pages(site: Site, folder: str, editors: int = EDITORS, *, loses_pod: bool = False) -> Iterator[None]:
+    """Keep adding pages to a new folder. No request may fail, and every page must exist at the end.
+
+    With `loses_pod`, a request may get no response, because the Service sends requests to a dead pod for a while.
+    """
     call = site.call
     call("", {"@type": "Folder", "id": folder, "title": folder})
     seconds: dict[str, float] = {}  # the time that saving each page took
+    unanswered: set[str] = set()
     stop, numbers = threading.Event(), itertools.count()
 
     def edit() -> None:
@@ -93,23 +120,29 @@ def edit_pages(site: Site, folder: str) -> Iterator[None]:
         while not is_last:
             is_last = stop.wait(PAUSE_SECONDS)
             name, began = f"page-{next(numbers)}", time.monotonic()
-            call(f"/{folder}", {"@type": "Document", "id": name, "title": name, "text": f"<p>{name}</p>"})
-            seconds[name] = time.monotonic() - began
-            assert call(f"/{folder}/{name}")["title"] == name  # either pod may respond
+            try:
+                call(f"/{folder}", {"@type": "Document", "id": name, "title": name, "text": f"<p>{name}</p>"})
+                seconds[name] = time.monotonic() - began
+                assert call(f"/{folder}/{name}")["title"] == name  # either pod may respond
+            except (OSError, HTTPException) as error:
+                if isinstance(error, HTTPError) or not loses_pod:
+                    raise
+                unanswered.add(name)
 
-    with ThreadPoolExecutor(EDITORS) as threads:
-        editors = [threads.submit(edit) for _ in range(EDITORS)]
+    with ThreadPoolExecutor(editors) as threads:
+        running = [threads.submit(edit) for _ in range(editors)]
         try:
             yield
         finally:
             stop.set()
-        for editor in editors:
+        for editor in running:
             editor.result()
-    listed = call(f"/{folder}?b_size={len(seconds) + 1}")["items"]
-    assert sorted(each["title"] for each in listed) == sorted(seconds)
+    listed = {each["title"] for each in call(f"/{folder}?b_size={next(numbers) + 1}")["items"]}
+    assert seconds.keys() <= listed <= seconds.keys() | unanswered
     for name in seconds:
         assert name in call(f"/{folder}/{name}")["text"]["data"]
-    report(f"{folder}: {len(seconds)} pages, no failed request, slowest save {max(seconds.values()):.1f} s")
+    slowest = f"slowest save {max(seconds.values()):.1f} s"
+    report(f"{folder}: {len(seconds)} pages, {len(unanswered)} unanswered requests, {slowest}")
 
 
 def restart_plone(release: Release) -> None:
@@ -135,9 +168,7 @@ def check_plone(objects: Release) -> None:
         assert release.run_drill_once("--kills=3").count("killed (SIGKILL)") >= 3
         release.wait_ready()
     with edit_pages(site, "upgrade"):
-        release.sh(
-            f"ctr --address {SOCKET} --namespace k8s.io images tag {IMAGE} {IMAGE.rpartition(':')[0]}:newer"
-        )
+        release.machine.tag_image(IMAGE, "newer")
         release.upgrade("--set image.tag=newer")
         release.wait_ready()
     with edit_pages(site, "replicas"):

@@ -45,8 +45,8 @@ def object_store(objects: Release) -> Iterator[None]:
 
 def use_private_ca(values: Object) -> None:
     """Change the values for an object store as the manual says, so that the pods connect with HTTPS."""
-    values |= yaml.safe_load(manual.span("filesSecretName: "))
-    values["env"] |= yaml.safe_load(manual.span("SSL_CERT_FILE"))["env"]
+    values |= manual.inline_values("filesSecretName: ")
+    values["env"] |= manual.inline_values("SSL_CERT_FILE")["env"]
     values["env"]["AWS_ENDPOINT_URL"] = f"https://{ADDRESS}:{HTTPS_PORT}"
 
 
@@ -161,7 +161,7 @@ def check_backup(objects: Release) -> None:
         root["state"] = "bad"
     values = {"backup": backup_values("objects")}
     use_private_ca(values["backup"])
-    values["backup"] |= yaml.safe_load(manual.span("encryptionSecretName: "))
+    values["backup"] |= manual.inline_values("encryptionSecretName: ")
     values["pack"] = {"days": 7, "schedule": "@yearly"}
     objects.upgrade("--set backup.schedule=@yearly --set backup.trial.size=1Gi", values=values)
     _run_job(objects)

@@ -5,9 +5,12 @@ from __future__ import annotations
 import json
 import os
 import re
+import secrets
+import shlex
 import shutil
 import subprocess
 import threading
+import urllib.parse
 import urllib.request
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -52,6 +55,10 @@ class Release:
     def _path(self) -> str:
         return f"/api/v1/namespaces/{self.namespace}"
 
+    @property
+    def _environment(self) -> dict[str, str]:
+        return {"PATH": os.environ["PATH"], "HOME": str(self.directory)}
+
     # ---- commands --------------------------------------------------------------------------------------
 
     def sh(self, script: str, *, stdin: str | int = "", fails: bool = False) -> str:
@@ -62,7 +69,7 @@ class Release:
         done = subprocess.run(
             ["bash", "-euo", "pipefail", "-c", script],
             cwd=self.directory,
-            env={"PATH": os.environ["PATH"], "HOME": str(self.directory)},
+            env=self._environment,
             input=stdin if isinstance(stdin, str) else None,
             stdin=None if isinstance(stdin, str) else stdin,
             capture_output=True,
@@ -73,6 +80,22 @@ class Release:
             f"{script}\nexit status {done.returncode}\n{done.stdout}{done.stderr}"
         )
         return done.stderr if fails else done.stdout
+
+    @contextmanager
+    def forward_port(self, command: str) -> Iterator[None]:
+        """Run a `kubectl port-forward` command during the `with` block, as in a second terminal."""
+        log = self.directory / f"forward-{secrets.token_hex(4)}.log"
+        with log.open("wb") as output:
+            process = subprocess.Popen(
+                shlex.split(command), env=self._environment, stdin=subprocess.DEVNULL, stdout=output, stderr=output
+            )
+        try:
+            eventually(lambda: "Forwarding" in log.read_text() or process.poll() is not None, command)
+            yield
+            assert process.poll() is None, f"{command} has exited: {log.read_text()[-2000:]}"
+        finally:
+            process.terminate()
+            process.wait()
 
     def install(self, options: str = "", *, values: Object | None = None, voters: int = 3) -> None:
         """Issue a certificate with the manual's commands, and install the release with TLS."""
@@ -178,6 +201,11 @@ class Release:
         found = self.api.items(f"{self._path}/pods?labelSelector=raftstorage/cluster%3D{self.fullname}")
         return {each["metadata"]["name"]: each for each in found}
 
+    def machines(self, selector: str) -> dict[str, str]:
+        """Return the machine of each pod that the label selector matches, or "" if it has none yet."""
+        found = self.api.items(f"{self._path}/pods?labelSelector={urllib.parse.quote(selector)}")
+        return {each["metadata"]["name"]: each["spec"].get("nodeName", "") for each in found}
+
     def wait_ready(self, count: int = 3) -> None:
         """Wait until the rollout has ended, and the release has exactly `count` nodes, all of them ready."""
         selector = f"labelSelector=app.kubernetes.io/instance%3D{self.name}"
@@ -269,9 +297,9 @@ class Release:
         return {"apiVersion": "v1", "kind": "Pod", "metadata": {"name": f"application-{self.name}"}, "spec": spec}
 
 
-def fetch(request: str | urllib.request.Request) -> str:
+def fetch(request: str | urllib.request.Request, seconds: float = SECONDS) -> str:
     """Return the body of an HTTP response. Proxy variables are ignored."""
-    with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=SECONDS) as response:
+    with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=seconds) as response:
         return str(response.read().decode())
 
 

@@ -1,0 +1,22 @@
+"""The Kubernetes checks, which CI cannot run, still find each example that they take from the manual."""
+
+from __future__ import annotations
+
+import ast
+
+from tests.kubernetes import manual
+
+LOOKUPS = {f"manual.{name}": getattr(manual, name) for name in ("block", "manifest", "span", "inline_values")}
+
+
+def test_each_example_is_in_the_manual_exactly_once() -> None:
+    lookups = {
+        (ast.unparse(call.func), *(argument.value for argument in call.args))
+        for file in (manual.ROOT / "tests" / "kubernetes").glob("*.py")
+        for call in ast.walk(ast.parse(file.read_text()))
+        if isinstance(call, ast.Call) and ast.unparse(call.func) in LOOKUPS
+        if all(isinstance(argument, ast.Constant) for argument in call.args)
+    }
+    assert ("manual.block", "kubectl delete node") in lookups
+    for function, *arguments in sorted(lookups):
+        assert LOOKUPS[function](*arguments)
