@@ -201,6 +201,7 @@ class Node:
         if starts is not None:
             self._recorder.record_earlier_starts(starts.times[:-1], starts.number)
             self.metrics.watch_starts(starts.times, starts.planned)
+        driver.on_tick.append(self._poll_leader_link)
         await driver.start()
         close.push_async_callback(driver.stop)
         close.push_async_callback(self._fetcher.close)
@@ -239,6 +240,7 @@ class Node:
             clock=self._clock,
             on_accepted=self._on_peer_accepted,
             on_refused=self._on_refused_by_peer,
+            on_gone=lambda peer: self.driver.record_peer_gone(peer),
         )
 
     def _assemble(self, durable: DurableState) -> NodeComponents:
@@ -578,6 +580,11 @@ class Node:
                     f"cannot serve metrics on {self.options.metrics}: {error.strerror or error}"
                 ) from error
             self.metrics_address = f"{self.options.metrics.rsplit(':', 1)[0]}:{port}"
+
+    def _poll_leader_link(self, _now: float) -> None:
+        """Report a message that is still arriving. On a slow link, it can outlast the election timeout."""
+        if self._peers.poll_partial_message(leader := self.driver.leader):
+            self.driver.record_partial_message(leader)
 
     def _receive(self, messages: Sequence[Message]) -> None:
         if self._tracing is not None:

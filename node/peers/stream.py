@@ -272,6 +272,7 @@ class Link:
         self._time_due = 0.0  # event loop time
         self._peer_age = 0.0  # the latest `PeerTime.age` received
         self._batches_received = 0
+        self._polled_bytes = 0  # the size of the incomplete message at the previous `poll_partial_message`
         self._monitor: LivenessMonitor | None = None
         self._direct: Call | None = None  # set once messages can bypass the queue
 
@@ -279,6 +280,12 @@ class Link:
     def is_silent(self) -> bool:
         """Whether data from the peer is overdue."""
         return self._monitor is not None and self._monitor.is_silent
+
+    def poll_partial_message(self) -> bool:
+        """Return whether a message is incomplete, and bytes have arrived since the previous call."""
+        before = self._polled_bytes
+        self._polled_bytes = 0 if self._direct is None else self._direct.partial_bytes()
+        return self._polled_bytes not in (0, before)
 
     def send(self, message: Message) -> bool:
         """Send a message immediately if the queue is empty, and otherwise queue it.

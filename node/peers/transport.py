@@ -12,6 +12,9 @@ opened, it delays its response by up to a second. The peer cancels its dial as s
 the peer does not cancel, that stream must be dead on the peer's side.
 
 Either side closes a stream on which nothing arrives; see `liveness`.
+
+When a link closes, the peer is probed once. A peer that does not answer is reported as gone, which lets an
+election begin early. A machine that falls silent closes no link, and a proxy can delay the probe's failure.
 """
 
 from __future__ import annotations
@@ -203,6 +206,8 @@ class PeerTransport(raft_pb2_grpc.PeersServicer):
         clock: Exchanges its time with the peers.
         on_accepted: Called on the event loop with the peer of every new link. Exceptions are logged.
         on_refused: Called when a peer refuses this node, once per reason. Exceptions are logged.
+        on_gone: Called with the id of a member whose link has closed, and that does not answer on a new
+            connection. Exceptions are logged.
     """
 
     def __init__(
@@ -222,6 +227,7 @@ class PeerTransport(raft_pb2_grpc.PeersServicer):
         clock: ClusterClock | None = None,
         on_accepted: Callable[[PeerInfo], None] = lambda peer: None,
         on_refused: Callable[[PeerProblem], None] = lambda problem: None,
+        on_gone: Callable[[int], None] = lambda peer: None,
     ) -> None:
         #: Also used to build the hello of a snapshot request.
         self.handshaker = Handshaker(
@@ -240,6 +246,7 @@ class PeerTransport(raft_pb2_grpc.PeersServicer):
         self.disk_full_peers: set[int] = set()
         self._on_accepted = on_accepted
         self._on_refused = on_refused
+        self._on_gone = on_gone
         self._problems = ProblemTracker(lambda: asyncio.get_running_loop().time())
         self._links: dict[int, Link] = {}
         self._addresses: dict[int, str] = {}
@@ -349,9 +356,13 @@ class PeerTransport(raft_pb2_grpc.PeersServicer):
 
     def _start_dialer(self, dialer: Dialer) -> None:
         task = dialer.start()
+        self._track_task(task)
+        task.add_done_callback(log_dialer_failure)
+
+    def _track_task(self, task: asyncio.Task[None]) -> None:
+        """Keep a reference to `task`, so that `stop` can cancel it."""
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
-        task.add_done_callback(log_dialer_failure)
 
     def _close_removed_link(self, node: int) -> None:
         del self._leaving[node]
@@ -373,6 +384,11 @@ class PeerTransport(raft_pb2_grpc.PeersServicer):
         """Return whether there is a link to the peer on which data arrives. Thread-safe."""
         link = self._links.get(peer)
         return link is not None and not link.is_silent
+
+    def poll_partial_message(self, peer: int) -> bool:
+        """Return whether more bytes of an incomplete message have arrived from the peer since the last call."""
+        link = self._links.get(peer)
+        return link is not None and link.poll_partial_message()
 
     def list_connected(self) -> list[int]:
         return [peer for peer in self._links if self.is_connected(peer)]
@@ -618,7 +634,15 @@ class PeerTransport(raft_pb2_grpc.PeersServicer):
         log.info("peer %d is disconnected", node)
         if node in self._dialers:
             self._dialers[node].on_link_down()
+            if self._running:
+                self._track_task(asyncio.create_task(self._report_if_gone(link)))
         self._wake()
+
+    async def _report_if_gone(self, link: Link) -> None:
+        node = link.peer.node_id
+        if not await self.probe(link) and node not in self._links:
+            log.info("peer %d does not answer on a new connection", node)
+            _run_callback(self._on_gone, node)
 
     def _wake(self) -> None:
         """Wake `_wait_for_outgoing` after a link or a dial has changed state."""

@@ -1,14 +1,15 @@
 """The consensus core: Raft as a state machine (Ongaro & Ousterhout's paper; Ongaro's thesis, chapters 3-6 and 9).
 
 The inputs are `begin`, `tick`, `step`, `propose`, `propose_membership`, `read_index`, `transfer_leader`,
-`persisted` and `install_snapshot`. `take_output` returns the effects. A node sends no message in a term until that
-term and its vote are durable.
+`persisted`, `install_snapshot`, `record_peer_gone` and `record_partial_message`. `take_output` returns the
+effects. A node sends no message in a term until that term and its vote are durable.
 
 The meaning of some message fields depends on the message type:
 
     APPEND            `context` is COMMIT_ONLY_CONTEXT if there are no entries and only a rejection needs a reply.
     APPEND_REPLY      `log_index` is the last index known to match, which is durable before the reply is sent.
                       With `reject` it is the mismatched index; `hint_index` and `hint_term` say where to retry.
+                      A rejection of index 0 only shows that the follower is alive.
     HEARTBEAT(_REPLY) `context` is the ReadIndex round that the heartbeat confirms, or 0.
     SNAPSHOT          `log_index` and `log_term` identify the last entry that the leader has compacted.
     READ_INDEX        `context` is the request id.
@@ -19,9 +20,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from . import confchange, dispatch, election, snapshots, transfer
+from . import confchange, dispatch, election, evidence, snapshots, transfer
 from . import leader as leader_module
 from .confchange import RemovedPeer
+from .evidence import Evidence
 from .log import Configurations, RaftLog
 from .membership import Change, Membership
 from .outbox import Outbox
@@ -105,6 +107,7 @@ class RaftCore:
         self.commit_to_announce = applied
         self.outbox = Outbox(hard_state)
         self.elapsed = 0  # ticks since the last leader message, granted vote or start of a campaign
+        self.evidence = Evidence()
         self.votes: dict[int, bool] = {}  # candidate only: whether each node granted its vote
         self.peers: dict[int, PeerProgress] = {}  # leader only: progress of every other member
         self.removed_peers: dict[int, RemovedPeer] = {}  # leader only
@@ -158,12 +161,21 @@ class RaftCore:
     def tick(self) -> None:
         """Advance the logical clock by one tick."""
         self.elapsed += 1
+        self.evidence.tick()
         self.outbox.tick()
         self.local_reads.tick(self.config.election_ticks)
         if self.role is Role.LEADER:
             leader_module.tick(self)
-        elif self.elapsed >= self._election_timeout and self.can_campaign:
+        elif (self.elapsed >= self._election_timeout or evidence.is_campaign_due(self)) and self.can_campaign:
             election.campaign(self, pre=True)
+
+    def record_peer_gone(self, node: int) -> None:
+        """Record that the process of `node` seems to have ended. See `evidence`."""
+        evidence.on_peer_gone(self, node)
+
+    def record_partial_message(self, node: int) -> None:
+        """Record that more bytes of an incomplete message have arrived from `node`. See `evidence`."""
+        evidence.on_partial_message(self, node)
 
     def propose(self, data: Sequence[bytes]) -> int:
         """Append one COMMAND entry per item, and return the index of the first entry.
@@ -453,7 +465,7 @@ class RaftCore:
 
     @property
     def has_live_leader(self) -> bool:
-        return self.leader != 0 and self.elapsed < self.config.election_ticks
+        return self.leader != 0 and self.elapsed < self.config.election_ticks and self.evidence.gone_ticks is None
 
     def _randomize_election_timeout(self) -> None:
         """Choose a new random election timeout (Raft paper 5.2).
@@ -473,6 +485,7 @@ class RaftCore:
         if term != self.term:
             self.term = term
             self.vote = 0
+            self.evidence = Evidence()
             self._leaderless_terms += 1
         if leader:
             self._leaderless_terms = 0

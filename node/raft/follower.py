@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from . import evidence
 from .types import COMMIT_ONLY_CONTEXT, LogDiverged, Message, MessageType, Role
 
 if TYPE_CHECKING:
@@ -19,7 +20,7 @@ def accept_leader(core: RaftCore, message: Message) -> bool:
         return False
     if core.leader == 0:
         core.become_follower(core.term, message.from_node)
-    core.elapsed = 0
+    evidence.reset_timer(core)
     return True
 
 
@@ -32,6 +33,7 @@ def on_heartbeat(core: RaftCore, message: Message) -> None:
     if message.reject and core.log.base <= message.log_index <= core.commit_index:
         raise LogDiverged(message.from_node, message.log_index, message.log_term, core.log.term(message.log_index))
     core.commit_to(min(message.commit, core.log.last_index))
+    evidence.on_leader_commit(core)
     core.send_message(MessageType.HEARTBEAT_REPLY, message.from_node, context=message.context)
 
 
@@ -83,5 +85,6 @@ def on_append(core: RaftCore, message: Message) -> None:
             break
     last = previous + len(entries)
     core.commit_to(min(message.commit, last))
+    evidence.on_leader_commit(core)
     if entries or message.context != COMMIT_ONLY_CONTEXT:
         core.send_message(MessageType.APPEND_REPLY, message.from_node, durable=True, log_index=last)

@@ -337,6 +337,16 @@ class Driver(DriverView):
             self._fatal(error)
         self._pump(apply=self._core.role is Role.LEADER)
 
+    def record_peer_gone(self, node: int) -> None:
+        """Record that the process of `node` seems to have ended. The next tick acts on it."""
+        self._core.record_peer_gone(node)
+
+    def record_partial_message(self, node: int) -> None:
+        """Record that more bytes of an incomplete message have arrived from `node`."""
+        if not self.pending_io.is_write_queue_full:  # `receive` would drop the complete message
+            self._core.record_partial_message(node)
+            self._schedule_pump()
+
     async def read_barrier(self, timeout: float = 10.0) -> None:  # noqa: ASYNC109
         """Wait until this node has applied everything that was committed before the call (ReadIndex).
 

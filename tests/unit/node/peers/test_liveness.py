@@ -119,6 +119,41 @@ def test_slow_transfers_and_stalls_of_the_process_are_not_silence(monkeypatch: p
     run(work())
 
 
+def test_bytes_of_an_incomplete_message_are_reported_only_while_they_arrive() -> None:
+    async def work() -> None:
+        one, two = PeerNode(1), PeerNode(2)
+        async with faulty_path(two.address) as path, Nodes(0) as nodes:
+            for node in (two, one):
+                await nodes.start(node, {1: "", 2: path.address})
+            await one.reaches(two, 1)
+            assert not two.transport.poll_partial_message(1)
+            path.bytes_per_second = MIB
+            one.transport.send(message(1, 2, 7, bytes(30 * MIB)))
+            for _ in range(3):
+                await until(lambda: two.transport.poll_partial_message(1))
+                assert not two.transport.poll_partial_message(1), "nothing has arrived since the last call"
+            assert not one.transport.poll_partial_message(2)
+            assert two.got[-1].context == 1
+            path.bytes_per_second = 0
+
+    run(work())
+
+
+def test_a_peer_is_reported_as_gone_only_if_it_does_not_answer(monkeypatch: pytest.MonkeyPatch) -> None:
+    async def work() -> None:
+        gone: list[int] = []
+        async with linked(monkeypatch, on_gone=gone.append) as (one, two, path):
+            for task in filter(None, path.tasks):
+                task.cancel()  # resets the connection
+            await until(lambda: len(one.accepted) == 2)
+            assert gone == []
+            await two.stop()
+            await until(lambda: gone)
+            assert gone == [2]
+
+    run(work())
+
+
 def test_a_path_that_drops_large_packets_carries_no_link(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("raftstorage.node.peers.transport.HELLO_TIMEOUT_SECONDS", 0.5)
 
