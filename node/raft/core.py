@@ -163,7 +163,8 @@ class RaftCore:
         self.elapsed += 1
         self.evidence.tick()
         self.outbox.tick()
-        self.local_reads.tick(self.config.election_ticks)
+        if (request := self.local_reads.tick(self.config.election_ticks)) is not None:
+            self.send_message(MessageType.READ_INDEX, self.leader, context=request)
         if self.role is Role.LEADER:
             leader_module.tick(self)
         elif (self.elapsed >= self._election_timeout or evidence.is_campaign_due(self)) and self.can_campaign:
@@ -222,7 +223,7 @@ class RaftCore:
             election.count_votes(self)
 
     def read_index(self, request: int) -> None:
-        """Request a read index. The result appears in `Output.reads` or `Output.reads_lost`.
+        """Request a read index. Exactly one result appears, in `Output.reads` or `Output.reads_lost`.
 
         `request` identifies the read and must not be reused.
         """

@@ -120,9 +120,8 @@ def _step_current(core: RaftCore, message: Message) -> None:
             else:
                 core.resolve_read(read, None)
         case MessageType.READ_INDEX_REPLY:
-            if message.from_node == core.leader and core.local_reads.pop_forwarded(message.context):
-                own = Read(core.node_id, message.context, 0)
-                core.resolve_read(own, None if message.reject else message.log_index)
+            if message.from_node == core.leader:
+                core.local_reads.resolve_forwarded(message.context, None if message.reject else message.log_index)
         case MessageType.TIMEOUT_NOW:
             if follower.accept_leader(core, message) and core.can_campaign:
                 election.campaign(core, pre=False, transfer=True)

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 
 from . import confchange, snapshots, transfer
 from .quorum import committed_index, has_quorum
+from .read_index import MAX_READ_TIMEOUTS
 from .tracker import PeerProgress, ProgressState
 from .types import COMMIT_ONLY_CONTEXT, Entry, Message, MessageType, Role
 
@@ -25,23 +26,30 @@ def tick(core: RaftCore) -> None:
         peer.tick(core.log.last_index, election_ticks)
     if core.elapsed >= election_ticks:
         core.elapsed = 0
-        # New members, and all peers of a new leader, count as active in their first check.
-        active = {node for node, peer in core.peers.items() if peer.silent_ticks <= election_ticks} | {
-            core.node_id
-        }
-        if not has_quorum(core.voters, active):  # check-quorum (thesis 6.2)
+        if not _has_active_quorum(core, election_ticks):  # check-quorum (thesis 6.2)
             core.become_follower(core.term, 0)
             return
     transfer.tick(core)
     if core.role is not Role.LEADER:
         return
     confchange.tick(core)
-    for read in core.reads.tick(election_ticks):
+    # While a quorum responds, a confirmation is merely late. Otherwise this leader may have been deposed.
+    timeouts = MAX_READ_TIMEOUTS if _has_active_quorum(core, election_ticks - 1) else 1
+    for read in core.reads.tick(timeouts * election_ticks):
         core.resolve_read(read, None)
     core.heartbeat_elapsed += 1
     if core.heartbeat_elapsed >= core.config.heartbeat_ticks:
         core.heartbeat_elapsed = 0
-        broadcast_heartbeat(core)
+        if core.reads.waiting and core.has_own_term_commit:
+            _start_round(core)
+        else:
+            broadcast_heartbeat(core)
+
+
+def _has_active_quorum(core: RaftCore, ticks: int) -> bool:
+    """Return whether a quorum has responded within `ticks`. A peer counts as active when its tracking begins."""
+    active = {node for node, peer in core.peers.items() if peer.silent_ticks <= ticks}
+    return has_quorum(core.voters, active | {core.node_id})
 
 
 def broadcast_heartbeat(core: RaftCore) -> None:
@@ -65,9 +73,13 @@ def _replication_targets(core: RaftCore) -> Iterable[tuple[int, PeerProgress]]:
 def start_read_round(core: RaftCore) -> None:
     """Start one heartbeat round for all waiting reads, once the leader's no-op is committed (paper, section 8)."""
     if core.reads.can_start_round and core.has_own_term_commit:
-        core.reads.start_round(core.commit_index, core.node_id)
-        broadcast_heartbeat(core)
-        _confirm_reads(core)
+        _start_round(core)
+
+
+def _start_round(core: RaftCore) -> None:
+    core.reads.start_round(core.commit_index, core.node_id)
+    broadcast_heartbeat(core)
+    _confirm_reads(core)
 
 
 def _confirm_reads(core: RaftCore) -> None:

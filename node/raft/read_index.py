@@ -4,12 +4,16 @@ from __future__ import annotations
 
 from collections import deque
 from dataclasses import dataclass, field
+from itertools import takewhile
 from typing import NamedTuple
 
 from .types import ReadState
 
-#: Maximum number of heartbeat rounds in flight. Reads that arrive at the limit share the next round.
+#: With this many rounds in flight, new reads cause no further heartbeat. They share the next periodic one.
 MAX_ROUNDS = 4
+#: A read fails after this many election timeouts, which bounds the memory of pending reads. The limit is generous
+#: because a heartbeat, and then the reply to a forwarded read, may each wait behind a long queue of entries.
+MAX_READ_TIMEOUTS = 30
 
 
 class Read(NamedTuple):
@@ -91,21 +95,30 @@ class ReadQueue:
 
 
 class LocalReads:
-    """The reads that this node requested: their results, and the requests still waiting for the leader."""
+    """The reads that this node requested: their results, and the requests still waiting for the leader.
+
+    The read index of a forwarded request also serves all earlier requests, because the leader chose it after they
+    were made. Only the latest request therefore ever needs to be repeated.
+    """
 
     def __init__(self) -> None:
         self.has_results = False  # whether `take` would return anything
         self._confirmed: list[ReadState] = []
         self._lost: list[int] = []
-        self._forwarded: dict[int, int] = {}  # request id -> age in ticks
+        self._forwarded: dict[int, int] = {}  # request id -> age in ticks, oldest first
 
     def forward(self, request: int) -> None:
         """Record that `request` was forwarded to the leader."""
         self._forwarded[request] = 0
 
-    def pop_forwarded(self, request: int) -> bool:
-        """Stop waiting for a forwarded request. Returns False if it was already resolved or has expired."""
-        return self._forwarded.pop(request, None) is not None
+    def resolve_forwarded(self, request: int, index: int | None) -> None:
+        """Like `resolve`, for the leader's reply. Does nothing if the request was resolved or has expired."""
+        if request not in self._forwarded:
+            return
+        earlier = [] if index is None else list(takewhile(lambda each: each != request, self._forwarded))
+        for each in (*earlier, request):
+            del self._forwarded[each]
+            self.resolve(each, index)
 
     def resolve(self, request: int, index: int | None) -> None:
         """Record that `request` was confirmed at `index`, or that it failed if `index` is None."""
@@ -121,14 +134,20 @@ class LocalReads:
         self._lost.extend(self._forwarded)
         self._forwarded.clear()
 
-    def tick(self, limit: int) -> None:
-        """Advance the clock by one tick, and fail the forwarded reads that have had no reply for `limit` ticks."""
-        for request, age in list(self._forwarded.items()):
-            self._forwarded[request] = age + 1
-            if age + 1 >= limit:
-                del self._forwarded[request]
-                self._lost.append(request)
-                self.has_results = True
+    def tick(self, election_ticks: int) -> int | None:
+        """Advance the clock by one tick, and fail the forwarded reads that have expired.
+
+        Returns the request to send again if any request has had no reply for another election timeout. A request
+        or its reply may be lost, or only late, so the first reply to any copy counts.
+        """
+        is_overdue = False
+        for request in list(self._forwarded):
+            age = self._forwarded[request] = self._forwarded[request] + 1
+            if age >= MAX_READ_TIMEOUTS * election_ticks:
+                self.resolve_forwarded(request, None)
+            elif age % election_ticks == 0:
+                is_overdue = True
+        return next(reversed(self._forwarded)) if is_overdue else None
 
     def take(self) -> tuple[tuple[ReadState, ...], tuple[int, ...]]:
         """Return the reads that were confirmed, and the ids of those that failed, since the last call."""

@@ -128,7 +128,7 @@ class Driver(DriverView):
         self._tick_due = 0.0
         # Request ids start at a random value, so that late responses from before a restart do not match new
         # requests.
-        self._reads = ReadWaiters(config.election_ticks, first_request=(rng.getrandbits(30) << 32) + 1)
+        self._reads = ReadWaiters(first_request=(rng.getrandbits(30) << 32) + 1)
         self._role_waiters = RoleWaiters()
 
     # ---- lifecycle -----------------------------------------------------------------------------------

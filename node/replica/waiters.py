@@ -34,17 +34,15 @@ class ReadWaiters:
     """Tracks linearizable reads that use ReadIndex.
 
     A read passes through three stages: new, requested from the Raft core, and confirmed but waiting for its index
-    to be applied. A read that gets no response within `retry_ticks` is requested again. `first_request` is the
-    first request id.
+    to be applied. A read that the core reports as lost is requested again. `first_request` is the first request
+    id.
     """
 
-    def __init__(self, retry_ticks: int, first_request: int = 1) -> None:
-        self._retry_ticks = retry_ticks
-        self._ticks = 0
+    def __init__(self, first_request: int = 1) -> None:
         self._request = itertools.count(first_request)
         self.new: list[Waiter] = []
         self._lost: list[Waiter] = []
-        self._requested: dict[int, tuple[int, list[Waiter]]] = {}  # request -> (tick, futures)
+        self._requested: dict[int, list[Waiter]] = {}  # by request id
         self.by_index: list[tuple[int, int, Waiter]] = []  # heap of (index, sequence number, future)
         self._order = itertools.count()
         self._sweep_at = SWEEP_THRESHOLD
@@ -60,14 +58,11 @@ class ReadWaiters:
         if not waiters:
             return 0
         request = next(self._request)
-        self._requested[request] = (self._ticks, waiters)
+        self._requested[request] = waiters
         return request
 
     def tick(self) -> None:
-        """Queue lost and timed-out reads to be requested again."""
-        self._ticks += 1
-        for request in [r for r, (tick, _) in self._requested.items() if self._ticks - tick >= self._retry_ticks]:
-            self._lost.extend(self._requested.pop(request)[1])
+        """Queue lost reads to be requested again."""
         self.new.extend(self._lost)
         self._lost.clear()
         # Remove cancelled waiters, which would otherwise stay until their index is applied, possibly much later.
@@ -79,11 +74,11 @@ class ReadWaiters:
     def on_lost(self, requests: Sequence[int]) -> None:
         """Queue requests that the Raft core dropped. They are retried next tick, when a leader may be known."""
         for request in requests:
-            self._lost.extend(self._requested.pop(request, (0, []))[1])
+            self._lost.extend(self._requested.pop(request, ()))
 
     def on_confirmed(self, reads: Sequence[ReadState], applied: int) -> None:
         for read in reads:
-            for waiter in self._requested.pop(read.request, (0, []))[1]:
+            for waiter in self._requested.pop(read.request, ()):
                 self.wake_when_applied(read.index, waiter, applied)
 
     def wake_when_applied(self, index: int, waiter: Waiter, applied: int) -> None:
@@ -106,7 +101,7 @@ class ReadWaiters:
     def _all(self) -> Iterator[Waiter]:
         yield from self.new
         yield from self._lost
-        for _tick, waiters in self._requested.values():
+        for waiters in self._requested.values():
             yield from waiters
         for _index, _order, waiter in self.by_index:
             yield waiter

@@ -223,3 +223,18 @@ def test_the_reply_keeps_the_leader_but_confirms_no_read_and_no_entry() -> None:
         cluster.settle(lambda message: message.to_node == 1)
     assert (role(cluster), cluster[1].commit_index, cluster.nodes[1].reads) == (Role.LEADER, 1, [])
     assert sum(bool(message.entries) for message in cluster.in_flight) == 2, "no entry may be sent again"
+
+
+@pytest.mark.parametrize(("node", "queues"), [(1, 1), (2, 2)], ids=["leader", "forwarded"])
+def test_every_read_completes_behind_a_long_queue(node: int, queues: int) -> None:
+    """A read waits for the queue once. The reply to a forwarded read waits for it again."""
+    cluster = led()
+    links, size = SlowLinks(cluster), 2 * ELECTION
+    cluster.propose(1, bytes(size))
+    for tick in range(10 * size):
+        if tick % size == 0:
+            cluster.propose(1, bytes(size))
+        cluster.read(node, tick + 1)
+        links.run(1)
+        assert len(cluster.nodes[node].reads) >= tick - queues * (2 * size + 2)
+    assert cluster.nodes[node].reads_lost == []

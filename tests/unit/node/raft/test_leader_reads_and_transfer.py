@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+from raftstorage.node.raft.read_index import MAX_READ_TIMEOUTS
 from raftstorage.node.raft.types import HardState, Message, MessageType, NotLeader, ReadState, Role
 
 from tests.unit.node.raft.one_node import ELECTION, deliver_message, disk, role
@@ -255,19 +256,53 @@ def test_a_node_that_does_not_lead_confirms_no_read_for_others() -> None:
     assert (response.type, response.context, response.reject) == (READ_INDEX_REPLY, 7, True)
 
 
-def test_a_read_without_a_leader_or_without_an_answer_is_lost() -> None:
+def test_a_read_without_a_leader_is_lost() -> None:
     """Thesis 6.4: the client retries. No node serves the read from its local state."""
     cluster = Cluster()
     cluster.read(2, 7)
-    assert cluster.nodes[2].reads_lost == [7]
-    cluster.elect(1)
+    assert (reads(cluster, 2), cluster.nodes[2].reads_lost) == ([], [7])
+
+
+@pytest.mark.parametrize("lost", [READ_INDEX, READ_INDEX_REPLY])
+def test_one_message_repeats_all_lost_requests_after_an_election_timeout(lost: MessageType) -> None:
+    cluster = led()
+    for request in (7, 8, 9):
+        cluster.read(2, request)
+    cluster.settle(lambda message: message.type is not lost)
+    cluster.drop()
+    for _ in range(ELECTION - 1):
+        cluster.tick(2)
+        live(cluster, 1)
+    assert reads(cluster, 2) == []
+    cluster.tick(2)
+    assert [message.type for message in cluster.in_flight] == [READ_INDEX]
+    cluster.settle()
+    assert (reads(cluster, 2), cluster.nodes[2].reads_lost) == ([ReadState(each, 1) for each in (7, 8, 9)], [])
+
+
+def test_the_reply_to_a_request_serves_no_later_request() -> None:
+    cluster = led()
+    cluster.read(2, 7)
+    cluster.settle(lambda message: message.type is not READ_INDEX_REPLY)
     cluster.read(2, 8)
-    cluster.drop(lambda message: message.type is READ_INDEX)
-    for _ in range(ELECTION):
+    cluster.settle(lambda message: message.type is READ_INDEX_REPLY)
+    assert reads(cluster, 2) == [ReadState(7, 1)]
+
+
+@pytest.mark.parametrize("node", [1, 2])
+def test_a_read_that_is_never_confirmed_expires(node: int) -> None:
+    """The followers respond, but the leader cannot commit its no-op. Pending reads must not pile up."""
+    cluster = Cluster()
+    cluster.elect(1, lambda message: message.type is not APPEND)
+    for tick in range(1 + MAX_READ_TIMEOUTS * ELECTION):
+        if tick == 1:
+            cluster.read(node, 7)
+        assert cluster.nodes[node].reads_lost == []
         cluster.tick(1)
         cluster.tick(2)
-        cluster.settle()
-    assert (reads(cluster, 2), cluster.nodes[2].reads_lost) == ([], [7, 8])
+        cluster.settle(lambda message: message.type is not APPEND)
+        cluster.drop()
+    assert (role(cluster), cluster.nodes[node].reads_lost) == (Role.LEADER, [7])
 
 
 # ---- leadership transfer (3.10) --------------------------------------------------------------------------

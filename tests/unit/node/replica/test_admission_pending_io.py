@@ -94,7 +94,7 @@ def test_a_follower_with_a_stalled_disk_does_not_accumulate_writes(tmp_path: Pat
 def test_cancelled_reads_are_removed() -> None:
     async def work() -> None:
         loop = asyncio.get_running_loop()
-        reads = ReadWaiters(10)
+        reads = ReadWaiters()
         alive = loop.create_future()
         reads.wake_when_applied(10**9, alive, 0)
         for _ in range(20):
