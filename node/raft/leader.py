@@ -17,6 +17,9 @@ if TYPE_CHECKING:
 #: Maximum number of non-empty APPEND messages per peer in one Output. The limit exists because the entries may
 #: have to be read from disk.
 MAX_APPENDS_PER_OUTPUT = 2
+#: A probe omits its entries if they are larger than this. Each heartbeat reply repeats the probe, so on a slow
+#: link the copies of a large probe would delay everything behind them for many seconds.
+MAX_PROBE_BYTES = 4 << 10
 
 
 def tick(core: RaftCore) -> None:
@@ -114,14 +117,15 @@ def send_entries(core: RaftCore) -> bool:
             if read_from != peer.next:
                 read_from = peer.next
                 read = log.entries(read_from, last + 1, config.max_message_bytes, config.max_message_entries)
-            probing = peer.state is ProgressState.PROBE
-            _send_append(core, node, peer, read, 0 if read or probing else COMMIT_ONLY_CONTEXT)
-            if probing:
+            size = 0
+            for entry in read:
+                size += len(entry.data)
+            if peer.state is ProgressState.PROBE:
+                _send_append(core, node, peer, read if size <= MAX_PROBE_BYTES else ())
                 peer.probe_sent = True
-            elif read:
-                size = 0
-                for entry in read:
-                    size += len(entry.data)
+                break
+            _send_append(core, node, peer, read, 0 if read else COMMIT_ONLY_CONTEXT)
+            if read:
                 peer.record_sent(read[-1].index, size)
                 left -= 1
     if core.removed_peers:

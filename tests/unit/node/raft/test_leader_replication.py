@@ -399,3 +399,19 @@ def test_only_one_append_is_in_flight_until_the_logs_match() -> None:
     assert cluster.nodes[2].disk.hard_state == HardState(1, 1)
     cluster.settle()
     assert cluster[2].commit_index == 4
+
+
+def test_repeated_probes_do_not_repeat_a_large_entry() -> None:
+    """Each heartbeat reply repeats a probe, and many heartbeats wait behind a large entry on a slow link."""
+    cluster = Cluster()
+    cluster.elect(1)
+    index = cluster.propose(1, bytes(1 << 20))
+    cluster.drop()
+    copies = 0
+    for _ in range(8):  # no write completes, so the followers acknowledge nothing
+        cluster.tick(1)
+        copies += sum(bool(each.entries) for each in cluster.in_flight if each.to_node == 2)
+        cluster.deliver()
+    assert copies == 1
+    cluster.settle()
+    assert cluster[1].commit_index == index
