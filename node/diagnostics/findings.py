@@ -394,8 +394,9 @@ def _disconnected_advice(peer: pb.PeerStatus, statuses: Sequence[NodeStatus]) ->
         return "another node is connected to it, so check whether it hangs, and its network to the leader"
     if (adviser := Adviser.from_statuses(statuses)).helm_release:
         return (
-            f"{adviser.start_node()}. If its machine or its volume is lost for good, replace it "
-            "(docs/operations/kubernetes-operations.md, Replace a volume)"
+            f"{adviser.start_node()}. If its machine is gone for good, replace it "
+            "(docs/operations/kubernetes-operations.md, Replace a dead machine). If only its volume is lost, "
+            "delete its claim and its pod (docs/operations/kubernetes-operations.md, Replace a volume)"
         )
     first = adviser.start_node() if has_exited else "check its machine and the network"
     return (

@@ -25,7 +25,7 @@ def check_machines(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
     advice = Adviser.from_statuses(statuses).choose(
         "move voters to other machines, one at a time",
         chart="give each voter a machine of its own, and keep it there with the value separateMachines "
-        "(docs/operations/kubernetes-operations.md, Replace a volume)",
+        "(docs/operations/kubernetes-operations.md, Keep voters on different machines)",
     )
     for machine, nodes in sorted(by_machine.items()):
         if len(voters - nodes) <= len(voters) // 2:

@@ -90,7 +90,9 @@ def test_the_public_console_reports_a_shared_machine_without_its_name() -> None:
 )
 def test_a_pod_that_is_down_gets_the_charts_repair(error: str) -> None:
     (finding,) = diagnose(lose(cluster("abc"), {3}, error))
-    assert "kubectl get pods" in finding.advice and "its machine or its volume is lost" in finding.advice
+    assert all(
+        each in finding.advice for each in ("kubectl get pods", "Replace a dead machine", "Replace a volume")
+    )
 
     # Without a quorum, no volume may be deleted.
     statuses = lose(cluster("abc"), {1, 3}, error)
