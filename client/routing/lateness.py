@@ -14,8 +14,10 @@ stall of the client is not held against a replica.
 
 from __future__ import annotations
 
+import math
 from collections import deque
 from collections.abc import Callable, Container
+from dataclasses import dataclass, field
 
 from .balancer import Replica, ReplicaTable
 
@@ -38,10 +40,14 @@ MAX_BURST_BYTES, BURST_MEMORY_SECONDS = 128 << 10, 600.0
 
 
 class _Samples:
-    """The durations that were recorded in the last BASELINE_SECONDS."""
+    """The durations that were recorded in the last BASELINE_SECONDS.
+
+    Invariant: times increase and durations decrease along `_samples`, because a duration that a later one equals
+    or exceeds can never be the longest again.
+    """
 
     def __init__(self) -> None:
-        self._samples: deque[tuple[float, int]] = deque()  # each time and duration that exceeds all later ones
+        self._samples: deque[tuple[float, int]] = deque()
 
     def add(self, now: float, ticks: int) -> None:
         while self._samples and self._samples[-1][1] <= ticks:
@@ -54,54 +60,123 @@ class _Samples:
         return next((ticks for at, ticks in self._samples if at >= since), 0)
 
 
-class _Delays:
-    """The measurements of one connected replica, in ticks."""
+@dataclass(slots=True)
+class _Traffic:
+    """What a replica has sent, whether or not it was pinged.
 
-    def __init__(self) -> None:
-        self.is_pinged = False  # whether a ping is unanswered
-        self.is_compared = False  # whether the other replicas were pinged together with that ping, or after it
-        self.pinged_at = -BASELINE_SECONDS
-        self.silence = 0  # the current silence since the ping
-        self.longest = 0  # the longest silence since the ping
-        self.presumed = 0  # the delay to assume until the ping is answered
-        self.recent = 0  # the longest delay in the RECENT_SECONDS before the latest answer
-        self._round_trip = 0  # since the unanswered ping
-        self._delays, self._baselines = _Samples(), _Samples()  # of the answered pings
-        self._response_count = self._partial_bytes = 0  # the replica's counters at the previous tick
-        self.waited = 0  # since the ping, or since the replica last sent something
-        self._quiet = 0  # since the replica last sent something
-        self._gap, self._gap_at = 0, 0.0  # the longest recent interval between two bursts
+    Attributes:
+        response_count: `Replica.response_count` at the latest tick.
+        partial_bytes: `Replica.partial_bytes()` at the latest tick.
+        quiet_ticks: The ticks since either of those counters changed.
+        gap_ticks: The longest interval between two bursts of one message, or 0 if none is remembered.
+        gap_seen_at: When an interval of more than half of `gap_ticks` was last seen.
+    """
+
+    response_count: int = 0
+    partial_bytes: int = 0
+    quiet_ticks: int = 0
+    gap_ticks: int = 0
+    gap_seen_at: float = 0.0
 
     @property
-    def current(self) -> int:
-        return max(self.longest, self.presumed + self.silence)
+    def excused_ticks(self) -> int:
+        """How long a wait for the next burst may take before it counts as silence.
 
-    def tick(self, replica: Replica, now: float, *, is_awaited: bool) -> None:
-        partial_bytes, self._quiet, self.waited = replica.partial_bytes(), self._quiet + 1, self.waited + 1
-        self._round_trip += self.is_pinged
-        if now - self._gap_at > BURST_MEMORY_SECONDS:
-            self._gap = 0
-        is_burst = 0 < self._partial_bytes < partial_bytes <= self._partial_bytes + MAX_BURST_BYTES
-        if is_burst and 2 * self._quiet > self._gap:
-            self._gap, self._gap_at = max(self._gap, self._quiet), now
-        has_sent = partial_bytes != self._partial_bytes or replica.response_count != self._response_count
-        self._partial_bytes, self._response_count = partial_bytes, replica.response_count
-        is_between_bursts = (is_awaited or partial_bytes > 0) and self.waited < 2 * self._gap - 1
-        if has_sent:
-            self.silence = self.waited = self._quiet = 0
-        elif self.is_pinged and not is_between_bursts:
+        Intervals vary, so this is almost twice the gap. A gap of one tick is a steady flow, and excuses nothing.
+        """
+        return max(0, 2 * (self.gap_ticks - 1))
+
+    def tick(self, replica: Replica, now: float) -> None:
+        partial_bytes = replica.partial_bytes()
+        self.quiet_ticks += 1
+        if now - self.gap_seen_at > BURST_MEMORY_SECONDS:
+            self.gap_ticks = 0
+        is_burst = self.partial_bytes > 0 and 0 < partial_bytes - self.partial_bytes <= MAX_BURST_BYTES
+        if is_burst and self.quiet_ticks > self.gap_ticks / 2:
+            self.gap_ticks = max(self.gap_ticks, self.quiet_ticks)
+            self.gap_seen_at = now
+        if partial_bytes != self.partial_bytes or replica.response_count != self.response_count:
+            self.quiet_ticks = 0
+        self.partial_bytes = partial_bytes
+        self.response_count = replica.response_count
+
+
+@dataclass(slots=True)
+class _Ping:
+    """An unanswered ping. Invariant: 0 <= silence <= longest_silence <= age. All durations are in ticks.
+
+    Attributes:
+        is_compared: True once the other replicas have been pinged for comparison, which happens once per ping.
+        age: The ticks since the ping was sent.
+        silence: The ticks since the ping or the replica's latest data, without the excused waits for a burst.
+        longest_silence: The highest value that `silence` has had.
+        presumed_silence: Stands for the wait of a direct stream that has timed out, which no tick has measured.
+            It counts only until the ping is answered.
+    """
+
+    is_compared: bool
+    age: int = 0
+    silence: int = 0
+    longest_silence: int = 0
+    presumed_silence: int = 0
+
+    @property
+    def delay(self) -> int:
+        return max(self.longest_silence, self.presumed_silence + self.silence)
+
+    def tick(self, quiet_ticks: int, excused_ticks: int) -> None:
+        self.age += 1
+        if quiet_ticks == 0:
+            self.silence = 0
+        elif min(self.age, quiet_ticks) > excused_ticks:
             self.silence += 1
-            self.longest = max(self.longest, self.silence)
+            self.longest_silence = max(self.longest_silence, self.silence)
 
-    def record_answer(self, now: float) -> None:
-        self._delays.add(now, self.longest)
-        self._baselines.add(now, self._round_trip if self._round_trip >= MIN_LATE_TICKS else self.longest)
-        self.recent = self._delays.find_longest(now - RECENT_SECONDS)
-        self.is_pinged, self.silence, self.longest, self.presumed, self._round_trip = False, 0, 0, 0, 0
+
+@dataclass(slots=True)
+class _Delays:
+    """The measurements of one connected replica, in ticks. Invariant: `find_baseline` is at least `delay`.
+
+    The best replica is therefore never late.
+
+    Attributes:
+        ping: The unanswered ping. A replica has at most one.
+        pinged_at: When the latest ping was sent.
+        recent: The longest of the `silences` that still count against the replica. Only an answer changes it, so
+            time alone does not end lateness.
+        silences: The longest silence of each answered ping.
+        baselines: The same, except that a ping of at least MIN_LATE_TICKS counts with its whole round trip.
+    """
+
+    ping: _Ping | None = None
+    pinged_at: float = -math.inf
+    recent: int = 0
+    silences: _Samples = field(default_factory=_Samples)
+    baselines: _Samples = field(default_factory=_Samples)
+    traffic: _Traffic = field(default_factory=_Traffic)
+
+    @property
+    def delay(self) -> int:
+        """The delay by which this replica is judged."""
+        return max(self.recent, self.ping.delay if self.ping else 0)
 
     def find_baseline(self, since: float) -> int:
         """Return the delay with which the other replicas are compared, if this replica is the best."""
-        return max(self.current, self.recent, self._round_trip, self._baselines.find_longest(since))
+        return max(self.delay, self.ping.age if self.ping else 0, self.baselines.find_longest(since))
+
+    def tick(self, replica: Replica, now: float, *, is_awaited: bool) -> None:
+        self.traffic.tick(replica, now)
+        if self.ping is not None:
+            is_data_expected = is_awaited or self.traffic.partial_bytes > 0
+            self.ping.tick(self.traffic.quiet_ticks, self.traffic.excused_ticks if is_data_expected else 0)
+
+    def record_answer(self, now: float, recent_seconds: float) -> None:
+        """End the ping. The delays of the last `recent_seconds` continue to count."""
+        if (ping := self.ping) is not None:
+            self.ping = None
+            self.silences.add(now, ping.longest_silence)
+            self.baselines.add(now, ping.age if ping.age >= MIN_LATE_TICKS else ping.longest_silence)
+            self.recent = self.silences.find_longest(now - recent_seconds)
 
 
 class LatenessMonitor:
@@ -114,20 +189,20 @@ class LatenessMonitor:
     def __init__(self, table: ReplicaTable, clock: Callable[[], float], ping: Callable[[Replica], None]) -> None:
         self._table, self._clock, self._send_ping = table, clock, ping
         self._delays: dict[str, _Delays] = {}  # by address
-        self._limit = MIN_LATE_TICKS
+        self._limit = MIN_LATE_TICKS  # the delay at which a replica is late, as of the latest `_judge`
 
     @property
     def is_measuring(self) -> bool:
         """Whether a ping is unanswered. Reads avoid a suspect replica anyway, so its ping does not count."""
-        return any(delays.is_pinged and not replica.suspect for replica, delays in self._list_connected())
+        return any(delays.ping and not replica.suspect for replica, delays in self._list_connected())
 
     def tick(self, awaited: Container[str]) -> None:
         """Measure the silences. `awaited` has the addresses at which a read has waited since the previous tick."""
         now, connected, should_compare = self._clock(), self._list_connected(), False
         for replica, delays in connected:
             delays.tick(replica, now, is_awaited=replica.address in awaited)
-            if delays.silence >= COMPARE_AFTER_TICKS and not delays.is_compared:
-                should_compare = delays.is_compared = True
+            if (ping := delays.ping) and ping.silence >= COMPARE_AFTER_TICKS and not ping.is_compared:
+                should_compare = ping.is_compared = True
         for replica, delays in connected:
             if replica.address in awaited and now - delays.pinged_at >= self._limit * TICK_SECONDS:
                 self._ping(replica, delays)
@@ -138,15 +213,15 @@ class LatenessMonitor:
     def record_timeout(self, replica: Replica) -> None:
         """Record a timeout on a direct stream. The replica counts as delayed until it answers a ping."""
         for each, delays in self._list_connected():
-            if each is replica:
-                delays.presumed = MIN_LATE_TICKS
             self._ping(each, delays, is_comparison=True)
+            if each is replica and delays.ping is not None:
+                delays.ping.presumed_silence = MIN_LATE_TICKS
         self._judge()
 
     def record_answer(self, replica: Replica) -> None:
         """Record the answer to a ping."""
         if (delays := self._delays.get(replica.address)) is not None:
-            delays.record_answer(self._clock())
+            delays.record_answer(self._clock(), RECENT_SECONDS)
             self._judge()
 
     def forget(self, replica: Replica) -> None:
@@ -163,9 +238,9 @@ class LatenessMonitor:
                     self._ping(replica, delays)
 
     def _ping(self, replica: Replica, delays: _Delays, *, is_comparison: bool = False) -> None:
-        if not delays.is_pinged:
-            delays.is_pinged, delays.is_compared, delays.pinged_at = True, is_comparison, self._clock()
-            delays.waited = 0
+        if delays.ping is None:
+            delays.ping = _Ping(is_compared=is_comparison)
+            delays.pinged_at = self._clock()
             self._send_ping(replica)
 
     def _judge(self) -> None:
@@ -175,7 +250,7 @@ class LatenessMonitor:
         best = min((each.find_baseline(since) for each in readers), default=0)
         self._limit = MIN_LATE_TICKS + LATE_FACTOR * best
         for replica, delays in connected:
-            replica.is_late = max(delays.current, delays.recent) >= self._limit
+            replica.is_late = delays.delay >= self._limit
 
     def _list_connected(self) -> list[tuple[Replica, _Delays]]:
         known = self._delays
