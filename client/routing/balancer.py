@@ -87,6 +87,11 @@ class Replica:
     is_late: bool = False
     response_count: int = 0
 
+    @property
+    def is_prompt_reader(self) -> bool:
+        """Whether the replica takes reads, and answers them in time."""
+        return self.weight > 0 and not (self.is_late or self.suspect)
+
     def accepts(self, blobs: Iterable[CarriedBlob]) -> bool:
         """Return whether a vote or commit may carry `blobs` to this replica."""
         return all(len(each.data) <= self.max_carried_blob_bytes for each in blobs)
@@ -245,7 +250,7 @@ class ReplicaTable:
         if best is not None:
             self._charge_read(best, fastest)
         if exclude:  # Stop reusing the replica of the last read, because that replica may have been slow.
-            self._sticky = None, 0
+            self.reset_sticky_reader()
         return best
 
     def _charge_read(self, replica: Replica, fastest: float) -> None:
@@ -297,6 +302,10 @@ class ReplicaTable:
             self._sticky = best, MAX_CONSECUTIVE_READS if best.virtual_reads < least + MAX_CONSECUTIVE_READS else 0
         return best
 
+    def reset_sticky_reader(self) -> None:
+        """Make `choose_sticky_reader` choose anew for the next read."""
+        self._sticky = None, 0
+
     def hedge_delay(self, replica: Replica, size: int = 0) -> float:
         """Return the seconds to wait for a response before also sending the read to a second replica.
 
@@ -310,4 +319,4 @@ def _can_substitute(replica: Replica, late: Replica, at_least: bytes, exclude: C
     """Return whether `replica` may take over reads from `late`. Its zone is no obstacle, but a weight of 0 is."""
     if replica is late or replica.address in exclude or replica.applied_tid < at_least <= late.applied_tid:
         return False
-    return replica.weight > 0 and not (replica.is_late or replica.suspect)
+    return replica.is_prompt_reader

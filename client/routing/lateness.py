@@ -27,7 +27,8 @@ TICK_SECONDS = 0.02
 MIN_LATE_TICKS, LATE_FACTOR = 5, 2
 #: At this delay of one replica, the other replicas are pinged for comparison.
 COMPARE_AFTER_TICKS = 2
-#: A delay counts against its replica until a ping is answered this much later.
+#: A delay counts against its replica until a ping is answered this much later. While reads have to leave the
+#: client's zone, which makes every one of them slow, the next answer is enough.
 RECENT_SECONDS = 3.0
 #: The best replica is judged by its longest delay in this time. A replica that is prompt only because reads have
 #: left it would otherwise make the others late, and take over all their load.
@@ -221,8 +222,12 @@ class LatenessMonitor:
     def record_answer(self, replica: Replica) -> None:
         """Record the answer to a ping."""
         if (delays := self._delays.get(replica.address)) is not None:
-            delays.record_answer(self._clock(), RECENT_SECONDS)
+            is_needed = self._is_needed_in_zone(replica)
+            is_first_delay = delays.recent < self._limit
+            delays.record_answer(self._clock(), 0.0 if is_needed else RECENT_SECONDS)
             self._judge()
+            if is_needed and is_first_delay and replica.is_late:  # a stall may just have ended
+                self._ping(replica, delays)
 
     def forget(self, replica: Replica) -> None:
         """Discard the measurements of a connection that was lost."""
@@ -237,6 +242,13 @@ class LatenessMonitor:
                 if replica.is_late and self._clock() - delays.pinged_at >= RECHECK_SECONDS:
                     self._ping(replica, delays)
 
+    def _is_needed_in_zone(self, replica: Replica) -> bool:
+        """Return whether `replica` is in the client's zone, and no other replica there can take its reads."""
+        if not self._table.zone or replica.in_other_zone:
+            return False
+        others = (each for each in self._table.connected() if each is not replica and not each.in_other_zone)
+        return not any(each.is_prompt_reader for each in others)
+
     def _ping(self, replica: Replica, delays: _Delays, *, is_comparison: bool = False) -> None:
         if delays.ping is None:
             delays.ping = _Ping(is_compared=is_comparison)
@@ -250,7 +262,10 @@ class LatenessMonitor:
         best = min((each.find_baseline(since) for each in readers), default=0)
         self._limit = MIN_LATE_TICKS + LATE_FACTOR * best
         for replica, delays in connected:
+            was_late = replica.is_late
             replica.is_late = delays.delay >= self._limit
+            if was_late and not replica.is_late:  # its substitute may be distant
+                self._table.reset_sticky_reader()
 
     def _list_connected(self) -> list[tuple[Replica, _Delays]]:
         known = self._delays

@@ -362,6 +362,43 @@ def test_pings_and_not_reads_find_out_that_a_replica_is_back(kind):
     assert not client.list_late()
 
 
+def create_zoned_client(near):
+    """Return a client whose zone has the nodes `near`. The other nodes are 30 ms away."""
+    client = Client()
+    client.table.zone = "near"
+    for address in client.nodes.keys() - set(near):
+        client.table.replicas[address].in_other_zone = True
+        client.nodes[address].round_trip = 0.03
+    return client
+
+
+@pytest.mark.parametrize("stall_seconds", [0.3, 1.0])
+@pytest.mark.parametrize("kind", ["load", "direct load", "read-ahead", "small blob"])
+def test_reads_return_to_the_clients_zone_as_soon_as_a_stall_ends(kind, stall_seconds):
+    client = create_zoned_client("b")
+    for _ in range(3):
+        client.nodes["b"].stalls.append((client.loop.now, end := client.loop.now + stall_seconds))
+        while client.loop.now < end:
+            assert client.read(kind) < MAX_PAUSE_SECONDS
+        client.loop.run(0.01)
+        assert max(client.repeat(kind, 20, pause=0.1)) < 0.03
+
+
+@pytest.mark.parametrize("kind", ["load", "direct load", "small blob"])
+def test_reads_do_not_return_to_a_near_replica_that_stays_late(kind):
+    client = create_zoned_client("b")
+    client.nodes["b"].round_trip = 0.3
+    assert sum(each > 0.05 for each in client.repeat(kind, 100, pause=0.1)) == 1
+    assert client.nodes["b"].requests["ping"] <= client.loop.now + 2
+
+
+def test_a_replica_stays_late_after_a_stall_if_its_zone_has_a_substitute():
+    client = create_zoned_client("ab")
+    client.nodes["b"].stalls.append((-1, 0.3))
+    client.repeat("small blob", 20, pause=0.1)
+    assert client.list_late() == ["b"]
+
+
 @pytest.mark.parametrize(
     ("others", "is_used"),
     [
