@@ -71,6 +71,9 @@ class _Families:
         )
         self.failovers = counter("failovers", "Leader changes observed.")
         self.disconnects = counter("disconnects", "Connections to replicas that were lost.")
+        self.late_replicas = counter(
+            "late_replicas", "Times that a replica became late, so that reads avoided it.", "address"
+        )
         self.blob_bytes = counter(
             "blob_bytes", "Blob bytes transferred, by direction: sent or received.", "direction"
         )
@@ -301,6 +304,10 @@ class Metrics:
     def count_blob_bytes(self, direction: str, count: int) -> None:
         """Count transferred blob bytes. `direction` is "sent" or "received"."""
         self._families.blob_bytes.labels(self._storage, direction).inc(count)
+
+    def count_late_replica(self, address: str) -> None:
+        """Count that the replica at `address` has become late."""
+        self._families.late_replicas.labels(self._storage, address).inc()
 
     def publish(self) -> None:
         """Copy the latest calls and the cache statistics into the metrics, unless an update is in progress."""

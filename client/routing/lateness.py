@@ -184,11 +184,19 @@ class LatenessMonitor:
     """Decides which replicas to ping, and sets `Replica.is_late`.
 
     Call `tick` every TICK_SECONDS while a read is waiting or `is_measuring` is true. `ping` must send a ping.
-    Its answer must lead to `record_answer`, and the loss of a connection to `forget`.
+    Its answer must lead to `record_answer`, and the loss of a connection to `forget`. `report_late` is called
+    whenever a replica becomes late.
     """
 
-    def __init__(self, table: ReplicaTable, clock: Callable[[], float], ping: Callable[[Replica], None]) -> None:
-        self._table, self._clock, self._send_ping = table, clock, ping
+    def __init__(
+        self,
+        table: ReplicaTable,
+        clock: Callable[[], float],
+        ping: Callable[[Replica], None],
+        report_late: Callable[[Replica], None],
+    ) -> None:
+        self._table, self._clock = table, clock
+        self._send_ping, self._report_late = ping, report_late
         self._delays: dict[str, _Delays] = {}  # by address
         self._limit = MIN_LATE_TICKS  # the delay at which a replica is late, as of the latest `_judge`
 
@@ -264,7 +272,9 @@ class LatenessMonitor:
         for replica, delays in connected:
             was_late = replica.is_late
             replica.is_late = delays.delay >= self._limit
-            if was_late and not replica.is_late:  # its substitute may be distant
+            if replica.is_late and not was_late:
+                self._report_late(replica)
+            elif was_late and not replica.is_late:  # its substitute may be distant
                 self._table.reset_sticky_reader()
 
     def _list_connected(self) -> list[tuple[Replica, _Delays]]:

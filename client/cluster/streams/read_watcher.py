@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Collection, Mapping
+import logging
+from collections.abc import Callable, Collection, Mapping
 
 from raftstorage.client.routing.balancer import Replica, ReplicaTable
 from raftstorage.client.routing.lateness import TICK_SECONDS, LatenessMonitor
@@ -13,11 +14,17 @@ from raftstorage.proto import storage_pb2 as pb
 from .runner import FlowRunner
 from .session import Connection
 
+log = logging.getLogger(__name__)
+
+#: The minimum interval between two log lines about one late replica.
+LATE_LOG_INTERVAL_SECONDS = 60.0
+
 
 class ReadWatcher:
     """Watches the reads of the running flows, `runners`. Call it on the event loop.
 
-    The timer runs only while a read or a ping is in flight, so an idle client does no work.
+    The timer runs only while a read or a ping is in flight, so an idle client does no work. `count_late` gets
+    the address of each replica that becomes late.
     """
 
     def __init__(
@@ -26,9 +33,12 @@ class ReadWatcher:
         table: ReplicaTable,
         connections: Mapping[str, Connection],
         runners: Collection[FlowRunner],
+        count_late: Callable[[str], None],
     ) -> None:
         self._loop, self._table, self._connections, self._runners = loop, table, connections, runners
-        self._monitor = LatenessMonitor(table, loop.time, self._ping)
+        self._monitor = LatenessMonitor(table, loop.time, self._ping, self._report_late)
+        self._count_late = count_late
+        self._logged_at: dict[str, float] = {}  # by address: when the replica was last logged as late
         self._timer: asyncio.TimerHandle | None = None
         self._reads: dict[FlowRunner, Send] = {}  # each flow's latest read at the previous tick
         self.recheck, self.forget = self._monitor.recheck, self._monitor.forget
@@ -49,6 +59,13 @@ class ReadWatcher:
                 runner.resume(Signal.REPLICA_LATE)
         if self._reads or self._monitor.is_measuring:
             self.start_timer()
+
+    def _report_late(self, replica: Replica) -> None:
+        address, now = replica.address, self._loop.time()
+        self._count_late(address)
+        if address not in self._logged_at or now - self._logged_at[address] >= LATE_LOG_INTERVAL_SECONDS:
+            self._logged_at[address] = now
+            log.info("the node at %s answers much later than another node, so reads avoid it for now", address)
 
     def _ping(self, replica: Replica) -> None:
         def on_answer(response: pb.Event | None) -> None:

@@ -124,7 +124,9 @@ class Replicas:
         self._changed = changed
         self._checked = checked
         self._runners: dict[FlowRunner, None] = {}  # an ordered set, oldest first
-        self._read_watcher = ReadWatcher(self._loop, self.table, self.connections, self._runners)
+        self._read_watcher = ReadWatcher(
+            self._loop, self.table, self.connections, self._runners, metrics.count_late_replica
+        )
         self._lost_releases: deque[Call] = deque(maxlen=MAX_REPEATED_RELEASES)
         self._relay_priority = RelayPriority(self.table)
         self._closing: set[asyncio.Task[None]] = set()

@@ -9,7 +9,7 @@ from tests.unit.conftest import run_in_loop, tid_of
 
 
 @pytest.mark.parametrize("recovery", ["resumes", "restarts"])
-def test_a_replica_does_not_stay_late(cluster, storage, wait_for, monkeypatch, recovery):
+def test_a_replica_does_not_stay_late(cluster, storage, registry, wait_for, monkeypatch, recovery):
     monkeypatch.setattr(lateness, "RECENT_SECONDS", 0.1)
     monkeypatch.setattr(lateness, "RECHECK_SECONDS", 0.1)
     oid, node = tid_of(1), cluster.nodes[2]
@@ -27,3 +27,5 @@ def test_a_replica_does_not_stay_late(cluster, storage, wait_for, monkeypatch, r
         cluster.restart(2)
     run_in_loop(node.reads.set)
     wait_for(lambda: replica.connected and not is_late_after_read(), "the replica to recover")
+    labels = {"storage": "test", "address": node.address}
+    assert registry.get_sample_value("raftstorage_client_late_replicas_total", labels) >= 1

@@ -8,6 +8,7 @@ from __future__ import annotations
 import bisect
 import heapq
 import itertools
+import logging
 import math
 import random
 from collections import Counter
@@ -144,8 +145,9 @@ class Client:
             replica.is_witness_capable = True
         self._context = Context(self.table, self.loop.time, random.Random(1), self._count_repeat)
         self._runners, self._direct_after = {}, Counter()
+        self.times_late = Counter()
         self._watcher = ReadWatcher(
-            self.loop, self.table if has_rule else ReplicaTable(), self.nodes, self._runners
+            self.loop, self.table if has_rule else ReplicaTable(), self.nodes, self._runners, self._count_late
         )
         self._check()
 
@@ -155,6 +157,9 @@ class Client:
 
     def _count_repeat(self, call):
         self.repeats += 1
+
+    def _count_late(self, address):
+        self.times_late[address] += 1
 
     def count(self, kind):
         return sum(node.requests[kind] for node in self.nodes.values())
@@ -397,6 +402,16 @@ def test_a_replica_stays_late_after_a_stall_if_its_zone_has_a_substitute():
     client.nodes["b"].stalls.append((-1, 0.3))
     client.repeat("small blob", 20, pause=0.1)
     assert client.list_late() == ["b"]
+
+
+def test_each_stall_is_counted_but_only_one_per_minute_is_logged(caplog):
+    caplog.set_level(logging.INFO, "raftstorage")
+    client = create_zoned_client("b")
+    for _ in range(9):
+        client.nodes["b"].stalls.append((client.loop.now - 1, client.loop.now + 0.5))
+        client.repeat("load", 2, pause=5)
+    assert client.times_late == {"b": 9}
+    assert ["the node at b answers much later" in each for each in caplog.messages] == [True, True]
 
 
 @pytest.mark.parametrize(
