@@ -7,10 +7,12 @@ frozen, so that garbage collection in a forked child does not touch and copy its
 import functools
 import gc
 import importlib
+import io
 
 import raftstorage.node.main
 import typer.main
 from raftstorage.ops.cli import app
+from rich.console import Console
 
 #: Modules that nodes and commands import only when they run.
 LAZY_MODULES = (
@@ -31,7 +33,12 @@ LAZY_MODULES = (
     "raftstorage.ops.transfer.compare",
     "raftstorage.ops.transfer.copy",
     "raftstorage.ops.transfer.endpoints",
-    "tests.support.commands",
+    "raftstorage.client.memory.storage",
+    "raftstorage.ops.backups.cluster_restore",
+    "raftstorage.ops.backups.set_job",
+    "raftstorage.ops.commands.backup_all",
+    "raftstorage.ops.commands.restore_in_place",
+    "grpc._channel",
 )
 
 
@@ -51,5 +58,6 @@ typer.main.get_command = functools.cache(typer.main.get_command)
 raftstorage.node.main.node_command = functools.cache(raftstorage.node.main.node_command)
 prepare_parser(typer.main.get_command(app))
 prepare_parser(raftstorage.node.main.node_command())
+Console(file=io.StringIO()).print(":x: compiles the regular expressions, and loads the emoji")
 gc.collect()
 gc.freeze()

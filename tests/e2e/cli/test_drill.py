@@ -19,7 +19,7 @@ from raftstorage.ops.drills.target import Fault, query_state
 from raftstorage.ops.local import ProcessHandle
 from rich.console import Console
 
-from tests.support.commands import ForkedProcess
+from tests.support.commands import ForkedProcess, run_command
 from tests.support.polling import wait_for
 
 
@@ -39,12 +39,7 @@ class FullDiskAwaitingSite(FaultInjectionSite):
 
 
 def drill(*arguments: str, timeout: float, name: str = "kill-leader") -> tuple[int, dict]:
-    done = subprocess.run(
-        [sys.executable, "-m", "raftstorage.ops.cli", "drill", name, "--json", *arguments],
-        capture_output=True,
-        text=True,
-        timeout=timeout,
-    )
+    done = run_command("drill", name, "--json", *arguments, timeout=timeout)
     assert done.stdout, done.stderr
     print(done.stderr)
     return done.returncode, json.loads(done.stdout)
@@ -114,12 +109,7 @@ def test_a_hundred_leaders_killed_under_eight_writers() -> None:
 
 
 def test_a_drill_on_too_few_nodes_is_refused() -> None:
-    done = subprocess.run(
-        [sys.executable, "-m", "raftstorage.ops.cli", "drill", "kill-leader", "--nodes", "2"],
-        capture_output=True,
-        text=True,
-        timeout=60,
-    )
+    done = run_command("drill", "kill-leader", "--nodes", "2", timeout=60)
     assert done.returncode == 2
     assert "Traceback" not in done.stderr
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import re
 import subprocess
-import sys
 from collections.abc import Callable, Iterator
 from datetime import UTC, datetime
 from pathlib import Path
@@ -18,21 +17,26 @@ from ZODB.blob import Blob
 from tests.e2e.systemd import procedures
 from tests.e2e.systemd.local import SFTP_SERVER, LocalMachines, ZodbSite
 from tests.e2e.systemd.manual import OPERATIONS, PRODUCTION, read_blocks
+from tests.support.commands import install_forking_command
 
 if TYPE_CHECKING:
     from raftstorage.ops.local import LocalCluster
 
 DOCS = Path(__file__).parents[3] / "docs" / "operations"
-PROGRAMS = Path(sys.executable).parent
 
 
 def blocks(page: str, language: str) -> list[str]:
     return re.findall(rf"```{language}\n(.*?)```", (DOCS / page).read_text(), re.DOTALL)
 
 
+@pytest.fixture(autouse=True)
+def _fork_commands(disk_directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("PATH", install_forking_command(disk_directory / "bin"))
+
+
 def sh(commands: str, directory: Path) -> str:
     done = subprocess.run(
-        ["bash", "-euo", "pipefail", "-c", f'PATH="{PROGRAMS}:$PATH"\n{commands}'],
+        ["bash", "-euo", "pipefail", "-c", commands],
         cwd=directory,
         capture_output=True,
         text=True,

@@ -5,19 +5,15 @@ from __future__ import annotations
 import json
 import re
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 
+from tests.support.commands import run_command
+
 
 def soak(*arguments: str, timeout: float = 280) -> subprocess.CompletedProcess[str]:
-    return subprocess.run(
-        [sys.executable, "-m", "raftstorage.ops.cli", "drill", "soak", *arguments],
-        capture_output=True,
-        text=True,
-        timeout=timeout,
-    )
+    return run_command("drill", "soak", *arguments, timeout=timeout)
 
 
 @pytest.mark.timeout(290)

@@ -19,6 +19,7 @@ from ZODB.utils import z64
 
 from tests.e2e.command_helpers import read_until
 from tests.e2e.membership import raftstorage
+from tests.support.forks import ForkedPopen
 
 SECTION = """
 %import raftstorage.client.ssl
@@ -36,7 +37,7 @@ SECTION = """
 
 def up(directory: Path, port: int, *more: str) -> subprocess.Popen[str]:
     args = ["up", "--dir", str(directory), "--port", str(port), *more]
-    return subprocess.Popen(
+    return ForkedPopen(
         [sys.executable, "-u", "-m", "raftstorage.ops.cli", *args],
         stdout=subprocess.PIPE,
         text=True,

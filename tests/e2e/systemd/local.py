@@ -25,6 +25,8 @@ MOCKS = Path(__file__).with_name("mock.sh")
 
 
 class LocalMachines(Machines):
+    """The admin machine finds `python` and `raftstorage` on this process's PATH."""
+
     timeout_seconds, poll_seconds, timing_options = 300.0, 0.5, "election-ticks = 40\n"
 
     def __init__(self, directory: Path) -> None:
@@ -32,7 +34,6 @@ class LocalMachines(Machines):
         self._ports = free_ports(2 * len(NODES))
         (exec_start,) = re.findall(r"(?m)^ExecStart=(.*)", (ROOT / UNIT).read_text())
         self._variables = {
-            "PATH": f"{PROGRAMS}{os.pathsep}{os.environ['PATH']}",
             "MACHINES": str(directory),
             "PROGRAMS": str(PROGRAMS),
             "SFTP_SERVER": str(SFTP_SERVER),

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import re
-import subprocess
-import sys
+import shlex
 from pathlib import Path
 
 import pytest
+
+from tests.support.commands import run_python
 
 pytestmark = pytest.mark.integration
 
@@ -34,8 +35,8 @@ with open("embedded:./garage") as db, db.transaction() as connection:
 
 
 def test_the_examples_work(tmp_path: Path) -> None:
-    def run(*command: str) -> str:
-        done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, timeout=120)
+    def run(*arguments: str) -> str:
+        done = run_python(*arguments, cwd=tmp_path)
         assert done.returncode == 0, done.stderr
         return done.stdout
 
@@ -46,29 +47,24 @@ def test_the_examples_work(tmp_path: Path) -> None:
     (tmp_path / "old" / "garage.py").write_text(CAR)
     parts = "from persistent import Persistent\n\nclass Wheel(Persistent):\n    size = 14\n"
     (tmp_path / "old" / "parts.py").write_text(parts)
-    run(sys.executable, "-c", FILL)
+    run("-c", FILL)
 
     (tmp_path / "cars.py").write_text(CAR.replace("price = 1.5", "cents = 0"))
     (tmp_path / "old" / "garage.py").write_text("from cars import Car\n")
     (tmp_path / "migrations.py").write_text(steps)
-    dry, real, status = (f'PATH="{Path(sys.executable).parent}:$PATH" {each}' for each in commands.splitlines())
-    assert run("bash", "-c", dry) == (
+    dry, real, status = (shlex.split(each, comments=True) for each in commands.splitlines())
+    assert run("-m", *dry) == (
         "step 1, price_in_cents: would be done, 2 objects\nstep 2, add_total: would be done\nnothing was changed\n"
     )
-    assert run("bash", "-c", real) == "step 1, price_in_cents: done, 2 objects\nstep 2, add_total: done\n"
-    assert re.fullmatch(
-        r" +1  price_in_cents  done .*, 2 objects\n +2  add_total +done .*\n", run("bash", "-c", status)
-    )
+    assert run("-m", *real) == "step 1, price_in_cents: done, 2 objects\nstep 2, add_total: done\n"
+    assert re.fullmatch(r" +1  price_in_cents  done .*, 2 objects\n +2  add_total +done .*\n", run("-m", *status))
 
     (tmp_path / "parts.py").write_text(parts)
     (tmp_path / "migrations.py").write_text(steps + "\n" + renamed)
-    assert "number=3, name='renamed', done=datetime" in run(sys.executable, "-c", from_python)
+    assert "number=3, name='renamed', done=datetime" in run("-c", from_python)
     for each in (tmp_path / "old").glob("*.py"):
         each.unlink()
-    assert (
-        run(sys.executable, "-c", INSPECT)
-        == "500 [('cars', 250, {'cents': 250}), ('cars', 250, {'cents': 250})] 14\n"
-    )
+    assert run("-c", INSPECT) == "500 [('cars', 250, {'cents': 250}), ('cars', 250, {'cents': 250})] 14\n"
 
 
 def test_a_class_moves_while_both_releases_run(tmp_path: Path) -> None:
@@ -107,13 +103,7 @@ with open("embedded:../garage") as db:
         ("third", "", None),
         ("second", "", [6, 5, 4, 3, 2, 1]),
     ):
-        done = subprocess.run(
-            [sys.executable, "-c", drive + more],
-            cwd=tmp_path / release,
-            capture_output=True,
-            text=True,
-            timeout=120,
-        )
+        done = run_python("-c", drive + more, cwd=tmp_path / release)
         if drives is None:
             assert "AttributeError" in done.stderr, "the first release stored the old class name again"
         else:

@@ -33,6 +33,11 @@ from tests.unit.node.databases import start_nodes
 pytestmark = [pytest.mark.integration, pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")]
 
 
+@pytest.fixture
+def fork_private_nodes():
+    """Override the fixture that would fork the nodes."""
+
+
 @pytest.fixture(scope="module")
 def backup(tmp_path_factory):
     """A backup that begins with packed transactions, and has blobs of each size."""
