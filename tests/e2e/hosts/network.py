@@ -8,9 +8,9 @@ import os
 import shutil
 import signal
 import subprocess
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from pathlib import Path
 from typing import IO
 
@@ -35,12 +35,6 @@ def enter_network(namespace: IO[str]) -> None:
     """Move the calling thread, and no other, into an open network namespace."""
     if ctypes.CDLL(None).setns(namespace.fileno(), 0):
         raise NetworkError(f"cannot enter the namespace {namespace.name}")
-
-
-def _set_niceness(session: int, niceness: int) -> None:
-    os.setpriority(os.PRIO_PGRP, session, niceness)
-    with suppress(FileNotFoundError):  # a kernel that has this file schedules each session as a group
-        Path(f"/proc/{session}/autogroup").write_text(str(niceness))
 
 
 class Hosts:
@@ -133,16 +127,6 @@ class Hosts:
             self.spawn(name, host, *command, variables=variables).wait(timeout)
         self.kill(name)
         return self.processes[name].returncode, self.read_log(name).strip()
-
-    @contextmanager
-    def lowest_priority(self, name: str) -> Iterator[None]:
-        """Give a process only the CPU time that other processes leave."""
-        pid = self.processes[name].pid
-        _set_niceness(pid, 19)
-        try:
-            yield
-        finally:
-            _set_niceness(pid, 0)
 
     def read_log(self, name: str) -> str:
         return (self.directory / f"{name}.log").read_text()

@@ -4,7 +4,7 @@ The program reads one command per line, and prints one line of JSON for each:
 
     fill    commit what a node that is down will have to catch up with
     start   open a new client for each of the OPERATIONS, in a process of its own, and repeat the operation
-    stop    wait for the operations in progress, and print the start, duration and error of each since `start`
+    stop    wait for the operations in progress, and print a `Sample` of each since `start`
 
 No client can learn of a fault from another client or an earlier run. The readers use a database without commits,
 in which only a request shows that a node is gone.
@@ -22,6 +22,7 @@ import signal
 import sys
 import tempfile
 import time
+from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
@@ -32,6 +33,7 @@ import ZODB
 from BTrees.IOBTree import IOBTree
 from persistent.mapping import PersistentMapping
 from raftstorage.client import ClientStorage
+from raftstorage.client.routing.balancer import ReplicaTable
 from ZODB.blob import Blob
 from ZODB.utils import z64
 
@@ -52,6 +54,15 @@ class Operation(NamedTuple):
     rate: float
     needs_leader: bool
     options: dict
+
+
+class Sample(NamedTuple):
+    """One run of an operation. `loads` counts its loads by the host that was asked first."""
+
+    start: float
+    seconds: float
+    error: str
+    loads: dict[str, int]
 
 
 OPERATIONS: dict[str, Operation] = {}
@@ -171,10 +182,23 @@ def commit_backlog() -> None:
                 connection.transaction_manager.commit()
 
 
+def count_loads() -> Counter[str]:
+    """Return a counter of this process's loads from now on, by the host that the balancer chooses."""
+    loads, choose = Counter(), ReplicaTable.choose_sticky_reader
+
+    def choose_and_count(table, at_least):
+        if replica := choose(table, at_least):
+            loads[replica.address.partition(":")[0]] += 1
+        return replica
+
+    ReplicaTable.choose_sticky_reader = choose_and_count
+    return loads
+
+
 def repeat(name: str, pipe) -> None:
     """Repeat an operation until `pipe` has a message, and then send the samples."""
     prepare, rate, needs_leader, options = OPERATIONS[name]
-    samples = []
+    samples, loads = [], count_loads()
     with connect(is_quiet=not needs_leader, **options) as connection:
         run = prepare(connection)
         run()
@@ -182,12 +206,13 @@ def repeat(name: str, pipe) -> None:
         began = time.monotonic()
         while not pipe.poll(max(0.0, began + random.uniform(0.8, 1.2) / rate - time.monotonic())):
             began, error = time.monotonic(), ""
+            loads.clear()
             try:
                 run()
             except Exception as caught:
                 error = f"{type(caught).__name__}: {caught}"
                 connection.transaction_manager.abort()
-            samples.append((began, time.monotonic() - began, error))
+            samples.append(Sample(began, time.monotonic() - began, error, dict(loads)))
         pipe.send(samples)
         signal.pause()  # closing would take CPU time from the operations that are still in progress
 
