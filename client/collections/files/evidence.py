@@ -38,7 +38,8 @@ _WHOLE, _ITEM, _KEY = (0, None), object(), object()
 
 Types = dict[tuple[int, Any], set[type]]
 
-_warn_once = lru_cache(1000)(logging.getLogger(__name__).warning)
+log = logging.getLogger(__name__)
+_warn_once = lru_cache(1000)(log.warning)
 
 
 class Evidence:
@@ -64,6 +65,7 @@ class Evidence:
         #: For each text attribute that an update clears, the empty values that old and new members store in it.
         self._old_empty_values: dict[str, set[Any]] = {}
         self._new_empty_values: dict[str, set[Any]] = {}
+        self._cleared_values: dict[str, Any] = {}  # the latest results of `find_cleared_value`
 
     @cached_property
     def _sample(self) -> list[Mapping[str, Any]]:
@@ -92,7 +94,26 @@ class Evidence:
         if name not in self._old_empty_values:
             self._old_empty_values[name] = _collect_empty_values(name, self._sample)
             self._new_empty_values[name] = set()
-        return text if (self._new_empty_values[name] or self._old_empty_values[name]) == {text} else None
+        found = self._new_empty_values[name] or self._old_empty_values[name]
+        value = self._cleared_values[name] = text if found == {text} else None
+        return value
+
+    def warn_of_cleared_values(self) -> None:
+        """Log one warning for all ambiguous cells of this load whose value the other members have decided."""
+        if not self._cleared_values:
+            return
+        stored = ", ".join(f"{value!r} in the column {name!r}" for name, value in self._cleared_values.items())
+        types = ", ".join(
+            f"{name!r}: {type(self.find_empty_text(name)).__name__}{' | None' if value is None else ''}"
+            for name, value in self._cleared_values.items()
+        )
+        log.warning(
+            "an empty cell is ambiguous for %s, so this update chose its value from the other members, and stored "
+            "%s. To get that value whatever the other members have, pass types={%s}",
+            self._cls.__name__,
+            stored,
+            types,
+        )
 
     def record_new_member(self, given: Mapping[str, Any], stored: Mapping[str, Any]) -> None:
         """Record what a new member stores for its empty cells, in the attributes that an update clears."""
@@ -127,7 +148,7 @@ class Evidence:
             )
         else:
             is_doubtful = not is_constructed and not any(each is None for each in self.stored_values(name))
-            if is_doubtful and is_none_only_an_argument(cls, name):
+            if is_doubtful and is_none_only_an_argument(cls, name) and name not in self._cleared_values:
                 message = (
                     "%s.%s is loaded as None, which its annotation omits. Fill in the cell, add `| None`, or pass "
                     "its type in types="

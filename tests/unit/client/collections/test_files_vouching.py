@@ -281,7 +281,8 @@ def test_an_argument_overrides_a_declaration_only_on_evidence(
     is_doubtful = members[0].value is not None
     with pytest.raises(InvalidFile, match="cannot store None") if is_doubtful and code == 2 else nullcontext():
         assert load(connection, members, text % code)[code].value is None
-    assert ["add `| None`" in each for each in caplog.messages] == [True] * (is_doubtful and code == 1)
+    is_ambiguous = hint in (str, bytes) and text.startswith("code")
+    assert ["| None" in each for each in caplog.messages] == [True] * ((is_doubtful or is_ambiguous) and code == 1)
 
 
 @pytest.mark.parametrize("evidence_in", ["member", "member that the file fills", "earlier row", "later row"])
@@ -298,7 +299,65 @@ def test_an_empty_cell_gets_what_the_constructor_stores(
     things = load(connection, members, "code,value\n" + rows.get(evidence_in, "1,\n2,"))
     assert things[1].value == empty
     assert "fills" in evidence_in or things[2].value == empty
-    assert empty is None or not caplog.messages
+    (warning,) = caplog.messages
+    assert f"{empty!r} in the column 'value'" in warning
+    assert warning.endswith(f"types={{'value': {hint.__name__}{' | None' if empty is None else ''}}}")
+
+
+class Person(Persistent):
+    """Its label has the title that the person had when the surname was assigned."""
+
+    title: str
+    note: str
+
+    def __init__(self, code: int, surname: str, title=None, note=None):
+        self.code, self.title, self.note, self.surname = code, title or "", note, surname
+
+    @property
+    def surname(self):
+        return self._surname
+
+    @surname.setter
+    def surname(self, value):
+        self._surname, self.label = value, f"{self.title} {value}".strip()
+
+
+@pytest.mark.parametrize("new_row", ["", "3,Prof,Other", "3,,Other"])
+@pytest.mark.parametrize("is_title_first", [True, False])
+@pytest.mark.parametrize("unique", [[], ["label"]])
+def test_an_update_assigns_the_columns_in_the_order_of_the_file(connection, unique, is_title_first, new_row):
+    people = connection.root.people = Collection(Person, key="code", unique=unique)
+    people.update([Person(1, "Old", "Dr"), Person(2, "Plain")])
+    rows = [row.split(",")[:: 1 if is_title_first else -1] for row in ("code,title,surname", "1,,New", new_row)]
+    load_csv(people, io.StringIO("\n".join(map(",".join, rows))), update=True)
+    # The new row decides the title, but may need the old label, so only the title can wait for that row.
+    is_title_postponed = unique and new_row == "3,,Other"
+    assert (people[1].title, people[1].label) == (
+        "",
+        "New" if is_title_first and not is_title_postponed else "Dr New",
+    )
+
+
+def test_a_new_row_takes_a_unique_value_that_a_column_after_a_cleared_cell_frees(connection):
+    people = connection.root.people = Collection(Person, key="code", unique=["label"])
+    people.add(Person(1, "Old", note="text"))
+    load_csv(people, io.StringIO("code,note,surname\n1,,New\n2,,Old"), update=True)
+    assert [(each.note, each.label) for each in (people[1], people[2])] == [(None, "New"), (None, "Old")]
+
+
+def test_each_update_warns_once_of_all_values_that_other_members_decide(connection, caplog):
+    def clear(**options):
+        caplog.clear()
+        members = [Person(0, "A"), Person(1, "B", "Dr", "text"), Person(2, "C", "Dr", "text")]
+        people = load(connection, members, "code,title,note\n1,,\n2,,", **options)
+        assert [(people[code].title, people[code].note) for code in (1, 2)] == [("", None)] * 2
+        return caplog.messages
+
+    for _ in range(2):
+        (warning,) = clear()
+        assert "stored '' in the column 'title', None in the column 'note'" in warning
+        assert warning.endswith("types={'title': str, 'note': str | None}")
+    assert clear(types={"title": str, "note": str | None}) == []
 
 
 @pytest.mark.parametrize(("empty", "other"), [(None, ""), ("", None)])
