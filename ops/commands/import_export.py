@@ -34,7 +34,10 @@ MAX_LISTED_PROBLEMS = 20
 #: Exit status when parts of the source were unreadable, and everything else was copied.
 EXIT_INCOMPLETE = 3
 
-_BlobDir = Annotated[Path | None, typer.Option("--blob-dir", help="The blob directory of the Data.fs.")]
+_BlobDir = Annotated[
+    Path | None,
+    typer.Option("--blob-dir", help="The blob directory of the Data.fs. Other storages have their own setting."),
+]
 _Current = Annotated[
     bool, typer.Option("--current", help="Copy only the current revision of each object, without history.")
 ]
@@ -85,7 +88,7 @@ def import_(
     from raftstorage.ops.transfer.endpoints import ClusterEndpoint, open_source
 
     check_addresses(to)
-    with open_source(source, blob_dir) as endpoint, ClusterEndpoint(to, wait_timeout) as cluster:
+    with open_source(source, blob_dir, wait_timeout) as endpoint, ClusterEndpoint(to, wait_timeout) as cluster:
         outcome = copy(endpoint, cluster, current_only=current, verify=verify, same_database=same_database)
     if names := ", ".join(map(repr, sorted(outcome.referenced_databases))):
         outcome.notes.append(
@@ -142,7 +145,7 @@ def export(
         raise ValueError("--since and --current cannot be used together")
     with (
         ClusterEndpoint(from_, wait_timeout, read_only=True, without_majority=without_majority) as cluster,
-        open_target(target, blob_dir) as endpoint,
+        open_target(target, blob_dir, wait_timeout) as endpoint,
     ):
         first = resolve_point(cluster.storage, since, accepts_now=False) if since else Z64
         outcome = copy(

@@ -118,6 +118,8 @@ def restore(
         raise CommandError(
             "--in-place cannot be combined with --dir or --all: use --cluster, and --with for others", 2
         )
+    if in_place and allow_empty:
+        echo("warning: --allow-empty is ignored, because --in-place cannot restore an empty state", err=True)
     if with_ and storage:
         raise CommandError("--with cannot be combined with --storage: remove one of them", 2)
     if at:

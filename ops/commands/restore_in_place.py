@@ -62,8 +62,8 @@ def run_in_place(
             target.invalidations.needs_oids = False
         if not dry_run:
             require_operator(targets[0])
-        sources = (
-            [select_one(location, storage, at, on_doubt=refuse_doubt)]
+        sources = (  # `restore_in_place` refuses an empty state, without advising --allow-empty
+            [select_one(location, storage, at, allow_empty=True, on_doubt=refuse_doubt)]
             if storage
             else _select(location, targets, at)
         )

@@ -106,7 +106,7 @@ def open_objects(database: str, wait_timeout: float, *, read_only: bool = False)
     elif "://" in database:
         if read_only:
             database += f"{'&' if '?' in database else '?'}read_only=1"
-        with open_unchanged(database, warm_start=False) as db:
+        with open_unchanged(database, warm_start=False, wait_timeout=wait_timeout) as db:
             yield db
     else:
         with tempfile.TemporaryDirectory(prefix="raftstorage-blobs-") as blobs:

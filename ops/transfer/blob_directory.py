@@ -1,13 +1,16 @@
-"""Finds the blob files of a Data.fs."""
+"""Finds the blob files of a Data.fs, and creates its blob directory."""
 
 from __future__ import annotations
 
 import os
 from functools import lru_cache
 from pathlib import Path
+from typing import BinaryIO
 
-from raftstorage.client.blobs.layout import BUSHY
-from ZODB.blob import FilesystemHelper
+from raftstorage.client.blobs.layout import BUSHY, detect_layout
+from raftstorage.proto.util.files import make_directory_durably, open_durably
+from ZODB.blob import LAYOUT_MARKER, FilesystemHelper
+from ZODB.POSException import POSKeyError
 
 #: The number of directory listings that are kept. A listing covers 256 oids, and takes about 200 bytes.
 MAX_CACHED_LISTINGS = 1 << 16
@@ -30,6 +33,13 @@ class SourceBlobDirectory:
         """Return the path of a revision's file. A `Path` would cost more than opening the file."""
         return str(self._helper.getBlobFilename(oid, tid))
 
+    def open_file(self, oid: bytes, tid: bytes) -> BinaryIO:
+        """Open a revision's file. Raises POSKeyError if it is missing."""
+        try:
+            return open(self.get_path(oid, tid), "rb")  # noqa: PTH123
+        except FileNotFoundError:
+            raise POSKeyError(oid) from None
+
     def has_file(self, oid: bytes, tid: bytes) -> bool:
         """Return whether a revision has a blob file. Raises OSError if that cannot be determined."""
         if self._is_bushy and not self._list_objects(oid[:7]) >> oid[7] & 1:
@@ -49,3 +59,13 @@ class SourceBlobDirectory:
             return 0
         except (OSError, ValueError):  # the directory cannot be listed, or has a foreign entry
             return _ALL_OIDS
+
+
+def prepare_blob_directory(blob_dir: Path) -> None:
+    """Create the directory and its layout marker durably. FileStorage needs the marker, but does not sync it."""
+    make_directory_durably(blob_dir)
+    marker = blob_dir / LAYOUT_MARKER
+    if not marker.exists() or marker.stat().st_size == 0:
+        layout = detect_layout(blob_dir) or BUSHY
+        with open_durably(marker) as file:
+            file.write(layout.encode())

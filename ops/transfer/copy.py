@@ -211,7 +211,7 @@ def copy(
     outcome.problems += outcome.findings.describe_missing_blobs()
     _report_corruptions(source, outcome)
     if target is cluster:
-        outcome.notes += outcome.findings.describe_wrappers()
+        outcome.notes += outcome.findings.describe_wrappers(source.blob_advice)
     outcome.notes += filter(None, map(_describe_foreign_owner, target.list_local_paths()))
     if target.lacks_root_mark():  # marking the root takes a transaction, after which no run could continue
         outcome.notes.append(
@@ -357,7 +357,7 @@ class _CheckedTransactions:
         if self._source.open_blob is None:
             raise CommandError(
                 f"{self._source.name}: {name} is a blob, but the source was opened without blobs. "
-                "Earlier transactions were copied. Use --blob-dir, or a storage with blobs"
+                f"Earlier transactions were copied. To copy blobs, {self._source.blob_advice}"
             )
         if (file := self._source.blob_of(record)) is None:
             self._outcome.findings.add_missing_blob(record.oid, tid)

@@ -7,23 +7,24 @@ from collections.abc import Iterator
 from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 
-from raftstorage.client.blobs.layout import BUSHY, detect_layout
 from raftstorage.ops.output.errors import CommandError
 from raftstorage.ops.output.progress import track_bytes
 from raftstorage.proto.tids import Z64
-from raftstorage.proto.util.files import make_directory_durably, open_durably, sync_directory, sync_file
+from raftstorage.proto.util.files import sync_directory, sync_file
 from zc.lockfile import LockError, LockFile
-from ZODB.blob import LAYOUT_MARKER
 from ZODB.FileStorage import FileStorage, packed_version
 
+from .blob_directory import prepare_blob_directory
 from .datafs_reader import DataFile, Progress, ignore_progress
 from .endpoints import COPY_PREFIX, Target, is_data_file, open_other_target
 from .receipt import ReceiptFile
 
 
-def open_target(text: str, blob_dir: Path | None = None) -> AbstractContextManager[Target]:
+def open_target(
+    text: str, blob_dir: Path | None = None, wait_timeout: float | None = None
+) -> AbstractContextManager[Target]:
     """Open the export target that `text` names: a URI, a ZConfig file, or the path of a Data.fs."""
-    other = open_other_target(text)
+    other = open_other_target(text, blob_dir, wait_timeout)
     return open_datafs_target(Path(text), blob_dir) if other is None else other
 
 
@@ -132,7 +133,7 @@ class _FileTarget(Target):
 
 def _open(path: Path, blob_dir: Path | None) -> Target:
     if blob_dir is not None:
-        _prepare_blob_directory(blob_dir)
+        prepare_blob_directory(blob_dir)
     try:
         with track_bytes("loading the file's index", None):
             storage = FileStorage(str(path), blob_dir=None if blob_dir is None else str(blob_dir))
@@ -143,16 +144,6 @@ def _open(path: Path, blob_dir: Path | None) -> Target:
             # A killed export left this file. No other export is running, because this process holds the lock.
             left.unlink()
     return _FileTarget(path, storage)
-
-
-def _prepare_blob_directory(blob_dir: Path) -> None:
-    """Create the directory and its layout marker durably. FileStorage needs the marker, but does not sync it."""
-    make_directory_durably(blob_dir)
-    marker = blob_dir / LAYOUT_MARKER
-    if not marker.exists() or marker.stat().st_size == 0:
-        layout = detect_layout(blob_dir) or BUSHY
-        with open_durably(marker) as file:
-            file.write(layout.encode())
 
 
 def _truncate_unfinished(partial: Path) -> None:

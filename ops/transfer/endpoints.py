@@ -21,6 +21,7 @@ from functools import partial
 from io import BytesIO, StringIO
 from pathlib import Path
 from typing import Any, Self
+from urllib.parse import parse_qsl
 
 from raftstorage.client import ClientDisconnected, ClientStorage
 from raftstorage.client.backup.storage import SCHEME, get_archive, open_backup
@@ -41,18 +42,21 @@ from raftstorage.ops.connect.ancestry import may_have_collected, read_position
 from raftstorage.ops.connect.clusters import open_or_connect
 from raftstorage.ops.output.errors import CommandError
 from raftstorage.ops.output.progress import track_bytes
+from raftstorage.ops.output.terminal import echo
 from raftstorage.proto import BLOB_CHUNK_BYTES, MAX_METADATA_BYTES
 from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.addresses import URI_SCHEMES
 from raftstorage.proto.epochs import NO_POSITION, Position
 from raftstorage.proto.tids import Z64
 from raftstorage.proto.util.extras import missing_extra_message
 from raftstorage.proto.util.files import SyncBatch, sync, sync_file, sync_name
-from ZODB.blob import LAYOUT_MARKER
+from ZODB.blob import LAYOUT_MARKER, BlobStorage
 from ZODB.DemoStorage import DemoStorage
+from ZODB.FileStorage import FileStorage
 from ZODB.interfaces import IBlobStorageRestoreable, IStorageIteration, IStorageRestoreable
 from ZODB.POSException import POSKeyError, UndoError
 
-from .blob_directory import SourceBlobDirectory
+from .blob_directory import SourceBlobDirectory, prepare_blob_directory
 from .datafs_reader import Corruption, DataFile, NotADataFile, PackBound, Progress, ignore_progress
 from .receipt import ReceiptFile
 
@@ -80,11 +84,13 @@ class Endpoint:
     """A storage from which transactions are read. Use it as a context manager, which closes the storage.
 
     `open_blob` is None if the storage has no blob support. `keeps_history` is true if it stores old revisions and
-    transaction metadata.
+    transaction metadata. `blob_advice` says how the operator gives this kind of storage its blob directory.
     """
 
     def __init__(self, name: str, storage: Any) -> None:
         self.name = name
+        self.blob_advice = "pass the blob directory of the Data.fs in --blob-dir"
+        self._blob_directory: SourceBlobDirectory | None = None
         self.storage = storage
         # Only RelStorage has this attribute. All other iterable storages keep history.
         self.keeps_history = getattr(storage, "keep_history", True) is not False
@@ -215,7 +221,21 @@ class Endpoint:
             return False
         return True
 
+    def read_blobs_from(self, blob_dir: Path) -> None:
+        """Read blobs from the blob directory of a Data.fs, without changing that directory."""
+        if not blob_dir.is_dir():
+            raise CommandError(f"no such directory: {blob_dir}", 2)
+        layout = detect_layout(blob_dir) or BUSHY
+        if layout not in (BUSHY, LAWN):
+            raise CommandError(
+                f"{blob_dir} is a blob cache (layout `{layout}`), not the blob directory of a Data.fs", 2
+            )
+        self._blob_directory = SourceBlobDirectory(blob_dir, layout)
+        self.open_blob = self._blob_directory.open_file
+
     def _has_file(self, record: Any) -> bool:
+        if self._blob_directory is not None:
+            return self._blob_directory.has_file(record.oid, record.tid)
         # Look at the record first, because opening the blob may cost a request to a server.
         return may_have_blob(record.data) and self.can_open_blob(record.oid, record.tid)
 
@@ -252,15 +272,7 @@ class FileEndpoint(Endpoint):
             self._last, self._packed = self.file.scan_headers(advance)
         self.file.save_checkpoint()
         if blob_dir is not None:
-            if not blob_dir.is_dir():
-                raise CommandError(f"no such directory: {blob_dir}", 2)
-            layout = detect_layout(blob_dir) or BUSHY
-            if layout not in (BUSHY, LAWN):
-                raise CommandError(
-                    f"{blob_dir} is a blob cache (layout `{layout}`), not the blob directory of a Data.fs", 2
-                )
-            self._blobs = SourceBlobDirectory(blob_dir, layout)
-            self.open_blob = self._open
+            self.read_blobs_from(blob_dir)
 
     def last_tid(self) -> bytes:
         return self._last
@@ -279,15 +291,6 @@ class FileEndpoint(Endpoint):
 
     def list_corruptions(self) -> list[Corruption]:
         return [each for _, each in sorted(self.file.known_corruptions.items())]
-
-    def _has_file(self, record: Any) -> bool:
-        return self._blobs.has_file(record.oid, record.tid)
-
-    def _open(self, oid: bytes, tid: bytes) -> Any:
-        try:
-            return open(self._blobs.get_path(oid, tid), "rb")  # noqa: PTH123
-        except FileNotFoundError:
-            raise POSKeyError(oid) from None
 
 
 class BackupEndpoint(Endpoint):
@@ -428,10 +431,11 @@ class Target(Endpoint):
 
     def _restore_blob(self, record: Any, blob: Any, transaction: Any) -> None:
         if not IBlobStorageRestoreable.providedBy(self.storage):
+            is_zeo = type(self.storage).__module__.startswith("ZEO.")  # ZEO's protocol cannot restore a blob
+            advice = "stop the ZEO server, and export to its Data.fs" if is_zeo else self.blob_advice
             raise CommandError(
                 f"{self.name} does not support blobs, but object {record.oid.hex()} of transaction "
-                f"{record.tid.hex()} is a blob. Earlier transactions were copied. Give the target a "
-                "blob directory (--blob-dir for a Data.fs)"
+                f"{record.tid.hex()} is a blob. Earlier transactions were copied. To store blobs, {advice}"
             )
         file = self._stage_blob(blob)
         try:
@@ -496,39 +500,95 @@ class TransactionProxy:
 # ---- Opening endpoints from paths and URIs ---------------------------------------------------------------------
 
 
-def open_source(text: str, blob_dir: Path | None = None) -> Endpoint:
-    """Open the source that `text` names. Raises CommandError if it is missing or cannot be iterated."""
+def open_source(text: str, blob_dir: Path | None = None, wait_timeout: float | None = None) -> Endpoint:
+    """Open the source that `text` names. Raises CommandError if it is missing or cannot be iterated.
+
+    `wait_timeout` applies to the URI of a cluster, unless that URI has its own.
+    """
     path = Path(text)
     if text.startswith(SCHEME):
+        if blob_dir is not None:
+            echo("warning: --blob-dir is ignored, because a backup contains its blobs", err=True)
         return BackupEndpoint(text)
-    if _is_uri(text):
-        return _require_iterable(Endpoint(text, _open_uri(text)))
-    if not path.is_file():
-        raise CommandError(f"no such file: {text}", 2)
-    try:
-        return FileEndpoint(path, blob_dir)
-    except NotADataFile:
-        endpoint = _require_iterable(Endpoint(text, _open_config(path)))
-        # The file may hold a password, so the receipt gets its time instead of its content or a hash.
-        endpoint.receipt_file = ReceiptFile(path, settings=str(path.stat().st_mtime_ns), is_data_file=False)
-        return endpoint
-
-
-def _require_iterable(endpoint: Endpoint) -> Endpoint:
-    if not (IStorageIteration.providedBy(endpoint.storage) or _demo_storage_layers(endpoint.storage)):
-        with endpoint:
-            raise CommandError(f"cannot copy from {endpoint.name}: the storage has no iterator", 2)
+    if not _is_uri(text):
+        if not path.is_file():
+            raise CommandError(f"no such file: {text}", 2)
+        with suppress(NotADataFile):
+            return FileEndpoint(path, blob_dir)
+    with ExitStack() as stack:
+        endpoint = stack.enter_context(Endpoint(text, _open_storage(text, wait_timeout)))
+        if not (IStorageIteration.providedBy(endpoint.storage) or _demo_storage_layers(endpoint.storage)):
+            raise CommandError(f"cannot copy from {text}: the storage has no iterator", 2)
+        blob_settings = ""
+        if not _accepts_blob_dir(endpoint.storage):
+            _decline_blob_dir(endpoint, blob_dir)
+        elif blob_dir is not None:
+            endpoint.read_blobs_from(blob_dir)
+            blob_settings = str(blob_dir.resolve())
+        if not _is_uri(text):
+            # The file may hold a password, so the receipt gets its time instead of its content or a hash.
+            settings = f"{path.stat().st_mtime_ns}{blob_settings}"
+            endpoint.receipt_file = ReceiptFile(path, settings=settings, is_data_file=False)
+        stack.pop_all()
     return endpoint
 
 
-def open_other_target(text: str) -> Target | None:
-    """Open the target that a URI or ZConfig file names. Returns None if `text` is the path of a Data.fs."""
+def open_other_target(text: str, blob_dir: Path | None = None, wait_timeout: float | None = None) -> Target | None:
+    """Open the target that a URI or ZConfig file names. Returns None if `text` is the path of a Data.fs.
+
+    The other arguments are as for `open_source`.
+    """
     path = Path(text)
-    if _is_uri(text):
-        return Target(text, _open_uri(text))
-    if path.is_file() and not is_data_file(path):
-        return Target(text, _open_config(path))
-    return None
+    if not (_is_uri(text) or (path.is_file() and not is_data_file(path))):
+        return None
+    storage = _open_storage(text, wait_timeout)
+    if not _accepts_blob_dir(storage):
+        target = Target(text, storage)
+        _decline_blob_dir(target, blob_dir)
+        return target
+    if blob_dir is not None:
+        with ExitStack() as stack:
+            stack.callback(storage.close)
+            prepare_blob_directory(blob_dir)
+            storage = BlobStorage(str(blob_dir), storage)
+            stack.pop_all()
+    return Target(text, storage)
+
+
+def _accepts_blob_dir(storage: Any) -> bool:
+    """Return whether --blob-dir has only one meaning for the storage: it is a FileStorage without blobs.
+
+    The blob directory of a client is a cache, whose eviction would delete the files of a Data.fs.
+    """
+    return type(storage) is FileStorage and not storage.blob_dir
+
+
+def _decline_blob_dir(endpoint: Endpoint, blob_dir: Path | None) -> None:
+    """Make the endpoint advise its own setting instead of --blob-dir, and warn if that option was given."""
+    scheme = endpoint.name.partition(":")[0]
+    if not _is_uri(endpoint.name) or scheme == "zconfig":
+        endpoint.blob_advice = "set blob-dir in the storage's section (a new directory, if it is a client's cache)"
+    elif scheme == "file":
+        endpoint.blob_advice = "set blobstorage_dir=DIR in the URI"
+    elif scheme == "demo":
+        endpoint.blob_advice = "set blob_dir=DIR in the inner URIs, or blobstorage_dir=DIR for file://"
+    else:
+        endpoint.blob_advice = "set blob_dir=DIR in the URI (a new directory, if it is a client's cache)"
+    if blob_dir is not None:
+        advice = "This storage has its own" if endpoint.open_blob else f"Instead, {endpoint.blob_advice}"
+        reason = "it applies only to a FileStorage without a blob directory"
+        echo(f"warning: --blob-dir is ignored, because {reason}. {advice}", err=True)
+
+
+def _open_storage(text: str, wait_timeout: float | None) -> Any:
+    """Open the storage that a URI or a ZConfig file names."""
+    if not _is_uri(text):
+        return _open_config(Path(text))
+    if wait_timeout is not None and text.startswith(URI_SCHEMES):
+        location, _, query = text.partition("?")
+        if "wait_timeout" not in dict(parse_qsl(query)):
+            return _open_uri(f"{location}?{query}{'&' if query else ''}wait_timeout={wait_timeout}")
+    return _open_uri(text)
 
 
 def is_data_file(path: Path) -> bool:

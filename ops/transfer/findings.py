@@ -73,13 +73,13 @@ class Findings:
         if self.unlisted_blobs:
             yield f"the files of {format_count(self.unlisted_blobs, 'more blob')} are missing"
 
-    def describe_wrappers(self) -> Iterator[str]:
+    def describe_wrappers(self, blob_advice: str) -> Iterator[str]:
         """Yield the notes for an import whose records the application can read only through a wrapper."""
         if self.unchecked_records:
             records = format_count(self.unchecked_records, "compressed or encrypted record")
             yield (
                 f"no blobs were copied, but {records} could not be checked for blobs. If the database has blobs, "
-                "use --blob-dir"
+                f"{blob_advice}"
             )
         if self.is_compressed:
             yield (

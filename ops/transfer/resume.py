@@ -242,7 +242,7 @@ class ResumeCheck:
                 continue
             if self._source.can_open_blob(oid, tid):
                 advice = (
-                    "Check that --blob-dir is its blob directory, or export to a new file"
+                    f"If its blobs are elsewhere, {self._target.blob_advice}. Otherwise export to a new file"
                     if self._is_export
                     else "An earlier import did not find its file: import into an empty database"
                 )

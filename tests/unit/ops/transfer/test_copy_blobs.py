@@ -21,7 +21,7 @@ from persistent.mapping import PersistentMapping
 from raftstorage.client import ClientStorage
 from raftstorage.client.storage.blob_staging import is_blob_record
 from raftstorage.ops.output.errors import CommandError
-from raftstorage.ops.transfer.endpoints import FileEndpoint
+from raftstorage.ops.transfer.blob_directory import SourceBlobDirectory
 from ZODB.blob import Blob
 from ZODB.FileStorage import FileStorage
 from ZODB.serialize import ObjectWriter, referencesf
@@ -99,7 +99,7 @@ def test_import_then_export_preserves_blobs(
 
 def test_blobs_require_a_blob_directory(tmp_path: Path, db_address: str, stored: Callable[[], list[Any]]) -> None:
     path, blobs = make_with_blobs(tmp_path / "Data.fs")
-    with pytest.raises(CommandError, match=r"is a blob, .* Use --blob-dir") as caught:
+    with pytest.raises(CommandError, match=r"is a blob, .* in --blob-dir") as caught:
         run_import(path, db_address)
     assert caught.value.exit_code == 1
     with pytest.raises(CommandError, match="no such directory"):
@@ -156,7 +156,7 @@ def test_an_import_interrupted_at_a_blob_resumes(
     tmp_path: Path, db_address: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     path, blobs = make_with_blobs(tmp_path / "Data.fs")
-    opened = FileEndpoint._open
+    opened = SourceBlobDirectory.open_file
     requested = []
 
     def breaks(self: Any, oid: bytes, tid: bytes) -> Any:
@@ -165,7 +165,7 @@ def test_an_import_interrupted_at_a_blob_resumes(
             raise KeyboardInterrupt
         return opened(self, oid, tid)
 
-    monkeypatch.setattr(FileEndpoint, "_open", breaks)
+    monkeypatch.setattr(SourceBlobDirectory, "open_file", breaks)
     with pytest.raises(KeyboardInterrupt):
         run_import(path, db_address, blob_dir=blobs)
     outcome = run_import(path, db_address, blob_dir=blobs, verify=True)

@@ -1,0 +1,102 @@
+"""Each kind of source and target honours an option or warns, and the advice of its errors works."""
+
+from __future__ import annotations
+
+from contextlib import closing
+
+import pytest
+import ZODB
+from raftstorage.client import ClientStorage
+from raftstorage.ops.connect.storages import open_objects
+from raftstorage.ops.transfer.datafs_writer import open_target
+from raftstorage.ops.transfer.endpoints import open_source
+from ZODB.blob import Blob
+
+from tests.support.ledger import run
+from tests.unit.ops.transfer.blob_files import files
+
+pytestmark = pytest.mark.integration
+
+FILE_SECTION = "<filestorage>\n path {0}/Data.fs\n{1}</filestorage>"
+SQLITE_SECTION = "%import relstorage\n<relstorage>\n{1}<sqlite3>\n data-dir {0}/sqlite\n</sqlite3>\n</relstorage>"
+CLUSTER_SECTION = "%import raftstorage.client\n<raftstorage>\n directory {0}/node\n{1}</raftstorage>"
+#: By kind: the location with a slot, the setting that enables blobs, and whether --blob-dir does too.
+KINDS = {
+    "Data.fs": ("{0}/Data.fs", "", True),
+    "file URI": ("file://{0}/Data.fs?{1}", "blobstorage_dir=", True),
+    "file section": (FILE_SECTION, "blob-dir ", True),
+    "cluster URI": ("raftstorage+embedded://{0}/node?{1}", "blob_dir=", False),
+    "cluster section": (CLUSTER_SECTION, "blob-dir ", False),
+    "RelStorage section": (SQLITE_SECTION, "blob-dir ", False),
+}
+
+
+@pytest.fixture(scope="module")
+def origin(tmp_path_factory):
+    """The address of a database with one blob."""
+    path = tmp_path_factory.mktemp("origin")
+    storage = ClientStorage(address := f"embedded:{path}/node", blob_dir=path / "cache")
+    with closing(ZODB.DB(storage)) as db, db.transaction() as connection:
+        connection.root.blob = Blob(b"content")
+    return address
+
+
+def read_blob(address, tmp_path):
+    with (
+        closing(ZODB.DB(ClientStorage(address, blob_dir=tmp_path / "reader"))) as db,
+        db.transaction() as connection,
+        connection.root.blob.open() as file,
+    ):
+        return file.read()
+
+
+@pytest.mark.parametrize("kind", KINDS)
+def test_blob_dir_is_honoured_or_the_advised_setting_works(kind, origin, tmp_path, db_address, config):
+    template, setting, is_honoured = KINDS[kind]
+    blobs = tmp_path / "blobs"
+
+    def locate(text=""):
+        is_section = "<" in template
+        location = template.format(tmp_path, f"{text}\n" if is_section else text)
+        return config(location) if is_section else location
+
+    for command, cluster in (("export", origin), ("import", db_address)):
+        arguments = command, locate(), "--cluster", cluster
+        advice = "in --blob-dir" if is_honoured else f"set {setting}"
+        status = 0 if command == "export" and "cluster" in kind else 1  # a cluster stores blobs without a cache
+        output = run(*arguments, status=status)
+        assert advice in output or not status
+        if is_honoured:
+            assert "warning" not in run(*arguments, "--blob-dir", blobs)
+            assert list(files(blobs).values()) == [b"content"]
+            continue
+        assert "--blob-dir" not in output
+        warning = run(*arguments, "--blob-dir", blobs, status=status).partition("warning: --blob-dir is ignored")[
+            2
+        ]
+        assert advice in warning.splitlines()[0]
+        run(command, locate(f"{setting}{tmp_path}/{command}-cache"), "--cluster", cluster)
+        assert not blobs.exists()
+    assert read_blob(db_address, tmp_path) == b"content"
+
+
+@pytest.mark.parametrize("kind", ["backup", "file URI", "file section"])
+def test_a_source_with_its_own_blobs_warns_of_blob_dir(kind, origin, tmp_path, db_address, config):
+    if kind == "backup":
+        run("backup", tmp_path / "backup", "--cluster", origin)
+        source = f"backup:{tmp_path}/backup"
+    else:
+        run("export", tmp_path / "Data.fs", "--blob-dir", tmp_path / "blobs", "--cluster", origin)
+        template, setting, _ = KINDS[kind]
+        source = template.format(tmp_path, f"{setting}{tmp_path}/blobs\n")
+        source = config(source) if "<" in source else source.strip()
+    output = run("import", source, "--blob-dir", tmp_path / "other", "--cluster", db_address)
+    assert "warning: --blob-dir is ignored" in output
+    assert read_blob(db_address, tmp_path) == b"content" and not (tmp_path / "other").exists()
+
+
+@pytest.mark.parametrize(("query", "expected"), [("", 7), ("?cache_size=1MB", 7), ("?wait_timeout=9", 9)])
+def test_timeout_applies_to_a_cluster_uri_without_its_own(origin, query, expected):
+    uri = f"raftstorage+embedded://{origin.removeprefix('embedded:')}{query}"
+    with open_source(uri, None, 7) as source, open_target(uri, None, 7) as target, open_objects(uri, 7) as db:
+        assert {each.storage.cluster.wait_timeout for each in (source, target, db)} == {expected}
