@@ -227,15 +227,17 @@ class Membership:
         return found
 
     def _check(self) -> None:
-        numbers = [self.highest_id, self.level, *self.outgoing]
+        numbers = [("highest node id", self.highest_id), ("feature level", self.level)]
+        numbers += [("id of an outgoing voter", node_id) for node_id in self.outgoing]
         for member in self.members:
-            numbers += [member.node_id, member.version]
+            numbers += [("node id", member.node_id), (f"version of node {member.node_id}", member.version)]
             if not isinstance(member.address, str) or not isinstance(member.instance, str):
                 raise ValueError(f"the address or directory id of node {member.node_id} is not a string")
         if not all(isinstance(name, str) for name in (self.history, *self.past, *self.given_up)):
             raise ValueError("a timeline id is not a string")
-        if not all(type(number) is int and 0 <= number < INTEGER_LIMIT for number in numbers):
-            raise ValueError("a node id, version or feature level is not an integer or is out of range")
+        for name, number in numbers:
+            if type(number) is not int or not 0 <= number < INTEGER_LIMIT:
+                raise ValueError(f"the {name} must be an integer from 0 to {INTEGER_LIMIT - 1}, not {number!r}")
         ids = [0, *(member.node_id for member in self.members), self.highest_id + 1]
         if any(a >= b for a, b in pairwise(ids)):
             raise ValueError("node ids must be strictly increasing and at most highest_id")

@@ -25,8 +25,8 @@ from raftstorage.node.replica.zone_pauses import ALL_NODES, ZonePauses
 from raftstorage.proto.admin_pb2 import ZoneStatus
 from raftstorage.proto.raft_pb2 import ZoneNote
 
-#: The time between two attempts to leave a full disk. The first applies if the target reports free space, and the
-#: second if the target's free space is unknown.
+#: How long a leader with a full disk waits between attempts to transfer its leadership. The first value applies if
+#: the target reports free space, and the second value if the target's free space is unknown.
 TRANSFER_RETRY_SECONDS, BLIND_TRANSFER_RETRY_SECONDS = 5.0, 60.0
 #: An interval is slow if the leader's longest write took at least MIN_SLOW_SECONDS, and SLOW_FACTOR times as long
 #: as the longest wait for each voter of a quorum.

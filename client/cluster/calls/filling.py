@@ -25,7 +25,11 @@ class FillState(NamedTuple):
 
     @property
     def complete_tid(self) -> bytes:
-        """The tid of the last complete state. No copy of the database may go beyond it."""
+        """The latest tid as of which the database lacks no objects.
+
+        While an import or restore is inside packed history, the later states lack objects that have not arrived
+        yet. A backup, an export or a secondary site must therefore not read beyond this tid.
+        """
         return self.filled_to or self.position.last_tid
 
     @property
