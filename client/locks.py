@@ -54,11 +54,13 @@ class FileLock:
         os.write(self._descriptor, text.encode())
 
     def release(self) -> None:
-        # If a cleaner deleted the lock file, the path may now be another process's lock file.
-        if _is_same_file(self._path, self._descriptor):
-            with suppress(PermissionError):  # another account's lock file, which the next holder can reuse
-                self._path.unlink(missing_ok=True)
-        os.close(self._descriptor)
+        try:
+            # If a cleaner deleted the lock file, the path may now be another process's lock file.
+            if _is_same_file(self._path, self._descriptor):
+                with suppress(PermissionError):  # another account's lock file, which the next holder can reuse
+                    self._path.unlink(missing_ok=True)
+        finally:
+            os.close(self._descriptor)
 
 
 def _open_lock_file(path: Path) -> int:

@@ -593,19 +593,21 @@ class Node:
 
     async def stop(self) -> None:
         """Transfer leadership if possible, close all client sessions, and flush everything to disk."""
-        await self._server.announce_stop()
-        if self.driver.role is Role.LEADER and self.driver.membership.voters - {self.identity.node_id}:
-            try:
-                await self._transfer_leadership()
-            except (TimeoutError, NotLeader, LeadershipLost) as error:
-                log.warning(
-                    "stopping without transferring leadership: %s", str(error) or "no node took over in time"
-                )
-        self._notified_role = "stopped"
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
-        await self._exit_stack.aclose()
+        try:
+            await self._server.announce_stop()
+            if self.driver.role is Role.LEADER and self.driver.membership.voters - {self.identity.node_id}:
+                try:
+                    await self._transfer_leadership()
+                except (TimeoutError, NotLeader, LeadershipLost) as error:
+                    log.warning(
+                        "stopping without transferring leadership: %s", str(error) or "no node took over in time"
+                    )
+        finally:
+            self._notified_role = "stopped"
+            for task in self._tasks:
+                task.cancel()
+            await asyncio.gather(*self._tasks, return_exceptions=True)
+            await self._exit_stack.aclose()
 
     async def _transfer_leadership(self) -> None:
         """Transfer leadership, and return when another node is the leader.

@@ -335,11 +335,12 @@ class LocalCluster:
 
     def close(self) -> None:
         """Stop all nodes, and remove the directory if it is temporary."""
-        self.stop_all()
-        self._client.close()
-        self._launcher.shutdown()
-        if self._temporary:
-            shutil.rmtree(self.directory, ignore_errors=True)
+        with contextlib.ExitStack() as cleanup:
+            if self._temporary:
+                cleanup.callback(shutil.rmtree, self.directory, ignore_errors=True)
+            cleanup.callback(self._launcher.shutdown)
+            cleanup.callback(self._client.close)
+            self.stop_all()
 
     def wait_ready(self, timeout: float = 30.0) -> int:
         """Wait until there is a leader with a quorum, and return its index.

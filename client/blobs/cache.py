@@ -155,9 +155,11 @@ class BlobDirectory:
         with self._mutex:
             closed, self._closed = self._closed, True
         if not closed:
-            if self._evictor is not None:
-                self._evictor.close()
-            self._staging.close()
+            try:
+                if self._evictor is not None:
+                    self._evictor.close()
+            finally:
+                self._staging.close()
 
     # ---- reading -------------------------------------------------------------------------------------
 

@@ -82,8 +82,10 @@ class StagingDirectory:
         return FileLock.try_acquire(path)
 
     def close(self) -> None:
-        _remove_tree(self._directory)
-        self._lock.release()
+        try:
+            _remove_tree(self._directory)
+        finally:
+            self._lock.release()
 
 
 class _LockOwner(NamedTuple):

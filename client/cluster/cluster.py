@@ -16,7 +16,7 @@ import threading
 import time
 import uuid
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import AbstractContextManager, nullcontext, suppress
+from contextlib import AbstractContextManager, ExitStack, nullcontext, suppress
 from functools import partial
 from pathlib import Path
 from typing import TypeVar
@@ -363,20 +363,18 @@ class Cluster:
 
     def close(self) -> None:
         """Close all streams. Calls in progress, including `open`, raise ClientDisconnected. Idempotent."""
-        use = LoopRef(self._runs_inline)
-        try:
+        with ExitStack() as cleanup:
+            cleanup.callback(self.metrics.close)
+            cleanup.callback(LoopRef(self._runs_inline).release)
+            if self._loop_ref is not None:
+                cleanup.callback(self._loop_ref.release)
+            if self._embedded is not None:
+                cleanup.callback(self._embedded.close)
             self.invalidations.close()
             with self._leave_daemon():
                 self._closed = True
                 for task in self.run_in_loop(self._replicas.stop):
                     await_in_loop(task, 10.0, self._runs_inline)
-            if self._embedded is not None:
-                self._embedded.close()
-        finally:
-            if self._loop_ref is not None:
-                self._loop_ref.release()
-            use.release()
-            self.metrics.close()
         self._join_threads()
 
     def _join_threads(self) -> None:

@@ -312,8 +312,17 @@ class Connection:
             ConnectionStateError: The block left uncommitted changes. They remain in their transaction.
         """
         if kind is not None and self.has_changes:
-            self.transaction_manager.abort()
+            self._abort_before_close()
         self.close()
+
+    def _abort_before_close(self) -> None:
+        """Abort the transaction. If only another data manager fails to abort, close before raising its error."""
+        try:
+            self.transaction_manager.abort()
+        except BaseException:
+            if not self.has_changes:
+                self.close()
+            raise
 
     def abandon_cursors(self) -> None:
         """Drop the cursors of unfinished queries before closing, so that they do not read their remaining ids."""
@@ -326,7 +335,7 @@ class Connection:
         if self.has_changes:
             for each in self.connections.values():
                 each.has_lost_changes = True
-            self.transaction_manager.abort()
+            self._abort_before_close()
         self.close()
 
     def release(self) -> None:

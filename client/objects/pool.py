@@ -5,6 +5,7 @@ from __future__ import annotations
 import threading
 from bisect import insort
 from collections.abc import Callable
+from contextlib import ExitStack
 from weakref import WeakSet
 
 from .connection import Connection
@@ -68,8 +69,13 @@ class ConnectionPool:
         with self._lock:
             self._size = 0
             connections, idle, self._idle = self.all_connections(), self._idle, []
-        for each in idle:
-            each.release()
-        for each in connections:
-            if not each.is_committing:
-                each.force_close()
+        with ExitStack() as cleanup:  # an abort runs the application's other data managers, which may raise
+            for each in reversed(connections):
+                cleanup.callback(_close_unless_committing, each)
+            for each in idle:
+                cleanup.callback(each.release)
+
+
+def _close_unless_committing(connection: Connection) -> None:
+    if not connection.is_committing:
+        connection.force_close()

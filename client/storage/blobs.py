@@ -113,10 +113,12 @@ class BlobTransfer:
     def close(self) -> None:
         """Close the directory, and remove it if it is temporary. Close the cluster first."""
         with self._lock:
-            if self._directory is not None:
-                self._directory.close()
-            if self._temporary is not None:
-                self._temporary.remove()
+            try:
+                if self._directory is not None:
+                    self._directory.close()
+            finally:
+                if self._temporary is not None:
+                    self._temporary.remove()
 
     def _fetch(self, oid: bytes, serial: bytes, descriptor: int) -> int:
         size: int = self._request_blob(remote.download, oid, serial, descriptor).size

@@ -39,9 +39,11 @@ class CachedCluster(NamedTuple):
 
     def close(self) -> None:
         """Close the cluster, and save the cache if it has a file. Idempotent."""
-        self.cluster.close()
-        if self.saver is not None:
-            self.saver.close()
+        try:
+            self.cluster.close()
+        finally:
+            if self.saver is not None:
+                self.saver.close()
 
 
 def open_cached(
@@ -136,8 +138,10 @@ class CacheSaver:
             self._closed.set()
             atexit.unregister(self.close)
             self._thread.join()
-            self._file.save(self._cache, self._cluster.cluster_id, self._cluster.history, final=True)
-            self._file.close()
+            try:
+                self._file.save(self._cache, self._cluster.cluster_id, self._cluster.history, final=True)
+            finally:
+                self._file.close()
 
     def _run(self) -> None:
         written, interval = self._cache.invalidated_through, SAVE_INTERVAL_SECONDS

@@ -20,7 +20,7 @@ import secrets
 import sys
 from collections import Counter
 from collections.abc import Callable, Coroutine, Iterable, Mapping
-from contextlib import ExitStack, suppress
+from contextlib import AsyncExitStack, ExitStack, suppress
 from copy import copy
 from dataclasses import replace
 from functools import partial
@@ -371,13 +371,21 @@ class EmbeddedNode:
 
         Raises OSError or EngineError if flushing fails.
         """
-        if self._service is not None:
-            self._has_waiting_processes = self._service.socket_clients.count() > 0
-        if self._server is not None:
-            await self._server.stop()
+        async with AsyncExitStack() as cleanup:
+            cleanup.push_async_callback(self._close_files)
+            cleanup.push_async_callback(self._close_service)
+            if self._service is not None:
+                self._has_waiting_processes = self._service.socket_clients.count() > 0
+            if self._server is not None:
+                await self._server.stop()
+
+    async def _close_service(self) -> None:
         service, self._service = self._service, None  # reject new sessions from here on
         if service is not None:
             await service.close()
+
+    async def _close_files(self) -> None:
+        """Stop everything that uses the files, and then close them. They stay open if a writer may remain."""
         for task in self._background_tasks:
             task.cancel()
         await asyncio.gather(*self._background_tasks, return_exceptions=True)

@@ -320,10 +320,12 @@ class Link:
             if not self.is_silent:
                 await wait_for_writer(writer)
         finally:
-            self._owner.on_link_closed(self)
-            await cancel_tasks(*tasks)
-            if self.is_silent:
-                drop_call(stream)
+            try:
+                self._owner.on_link_closed(self)
+            finally:
+                await cancel_tasks(*tasks)
+                if self.is_silent:
+                    drop_call(stream)
         for task in done:
             task.result()
 

@@ -159,13 +159,15 @@ class Driver(DriverView):
             return
         self.halt()
         self._halted = False
-        await self._transport.stop()
-        await self._writer.stop()
-        error = LeadershipLost("the node is stopping")
-        self._reads.fail(error)
-        self._role_waiters.fail(error)
-        async with self._flush_lock:  # the caller closes the database next, which would make a flush fail
-            pass
+        try:
+            await self._transport.stop()
+        finally:
+            await self._writer.stop()
+            error = LeadershipLost("the node is stopping")
+            self._reads.fail(error)
+            self._role_waiters.fail(error)
+            async with self._flush_lock:  # the caller closes the database next, which would make a flush fail
+                pass
 
     def halt(self) -> None:
         """Stop processing ticks, messages and proposals. `stop` must still be called."""

@@ -47,9 +47,11 @@ class _LinePipe:
             self._on_line(sanitize_text(line.decode(errors="replace"), READ_BYTES))
 
     def close(self) -> None:
-        self._read(PIPE_BYTES)
-        self._loop.remove_reader(self._read_end)
-        os.close(self._read_end)
+        try:
+            self._read(PIPE_BYTES)
+        finally:
+            self._loop.remove_reader(self._read_end)
+            os.close(self._read_end)
 
 
 class JobProcess:

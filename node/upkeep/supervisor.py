@@ -134,9 +134,11 @@ class Supervisor:
         except LeadershipLost:  # the driver has stopped
             pass
         finally:
-            self._directories.stop()
-            self._end_term()
-            await self.runner.close()
+            try:
+                self._directories.stop()
+                self._end_term()
+            finally:
+                await self.runner.close()
 
     async def _tick(self) -> None:
         for name, error in (await self.runner.reap()).items():

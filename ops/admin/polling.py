@@ -344,8 +344,8 @@ class ClusterPoller:
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._client.close()
-        self._exit_stack.close()
+        with self._exit_stack:
+            self._client.close()
 
     def poll(self, timeout: float, *, activity: bool = False) -> list[NodeStatus]:
         """Return the status of each member, waiting `timeout` seconds for each. See `StatusClient.query`."""

@@ -553,10 +553,12 @@ class Connection:
             finally:
                 self._grpc_call = None
                 self.replica.partial_bytes = int
-                stream.cancel()
-                if writer is not None:
-                    writer.cancel()
-                    await asyncio.wait({writer})
+                try:
+                    stream.cancel()  # runs the cleanup of an in-process node, which an interrupt may have broken
+                finally:  # a surviving writer would send the next stream's requests to this stream
+                    if writer is not None:
+                        writer.cancel()
+                        await asyncio.wait({writer})
 
     def _record_activity(self) -> None:
         self._last_received = self._loop.time()

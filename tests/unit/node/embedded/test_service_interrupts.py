@@ -173,3 +173,57 @@ def test_a_commit_interrupted_at_any_call_blocks_nothing(db_address: str, shared
         done = subprocess.run([sys.executable, "-c", AT_EACH_CALL, db_address], capture_output=True, text=True)
     assert done.returncode == 0, done.stderr
     assert int(done.stdout) > 100
+
+
+#: Like AT_EACH_CALL, for the calls that a finish makes in the node. Each sync is too slow for the fast path.
+AFTER_SLOW_SYNCS = """
+import itertools, logging, os, sys, time
+import transaction, ZODB
+from raftstorage.client import ClientStorage
+from raftstorage.client.cluster.embedded import node
+
+class Hit(BaseException): ...
+
+class OtherResource:
+    'A second participant. Its abort gives the client time to lose the stream before the next request.'
+    sortKey = lambda _: ""
+    tpc_abort = lambda *_: time.sleep(0.01)
+    abort = tpc_begin = commit = tpc_vote = tpc_finish = lambda *_: None
+
+def hit(frame, event, _):
+    global left, is_finishing
+    is_finishing = is_finishing or frame.f_code.co_name == "tpc_finish"
+    if is_finishing and event == "call" and "/node/" in frame.f_code.co_filename:
+        left -= 1
+        if not left:
+            raise Hit
+
+logging.disable()
+node.RESTART_DELAY_SECONDS = 0.05
+sync = os.fdatasync
+os.fdatasync = lambda descriptor: (time.sleep(0.025), sync(descriptor))
+db = ZODB.DB(ClientStorage(sys.argv[1], wait_timeout=10))
+manager = transaction.TransactionManager()
+root = db.open(manager).root()
+for number in itertools.count(1):
+    for attempt in manager.attempts(10):
+        with attempt:
+            root["value"] = -number
+    root["value"], left, is_finishing = number, number, False
+    manager.get().join(OtherResource())
+    try:
+        sys.setprofile(hit)
+        manager.commit()
+        sys.setprofile(None)
+        break
+    except Hit:
+        manager.abort()
+db.close()
+print(number)
+"""
+
+
+def test_a_commit_interrupted_after_a_slow_sync_blocks_nothing(db_address: str) -> None:
+    done = subprocess.run([sys.executable, "-c", AFTER_SLOW_SYNCS, db_address], capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr
+    assert int(done.stdout) > 10
