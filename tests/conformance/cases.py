@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import itertools
 import time
 import unittest
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -12,6 +14,7 @@ import pytest
 import ZODB.tests.util
 from BTrees.tests import testConflict
 from raftstorage.client import ClientStorage
+from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.client.storage.commit.gaps import end_copy
 from ZODB.FileStorage import FileStorage
 from ZODB.POSException import StorageError
@@ -34,6 +37,8 @@ from ZODB.tests import (
 from ZODB.tests.hexstorage import HexStorage
 
 if TYPE_CHECKING:
+    from raftstorage.ops.local import LocalCluster
+
     from .conftest import Clusters
 
 #: The number of checks in each mixin in ZODB 6.4. Running fewer would be a silent loss of coverage.
@@ -136,18 +141,27 @@ MIXINS_NEEDING_EMPTY_DATABASE = (
     RecoveryStorage.RecoveryStorage,
     testConflict.NastyConfictFunctionalTests,
 )
+_numbers = itertools.count()
+
+
+@contextmanager
+def new_database(cluster: LocalCluster) -> Iterator[str]:
+    """Create a database, yield its location, and drop it."""
+    name, catalog = f"check-{next(_numbers)}", Catalog(cluster.addresses, False)
+    catalog.create([name])
+    yield f"{cluster.addresses}/{name}"
+    catalog.drop(name, force=True)
 
 
 class OnCluster(Case):
-    """Runs on three node processes. A check that needs an empty database gets its own cluster."""
+    """Runs on three node processes. A check that needs an empty database gets a new named database."""
 
     @pytest.fixture(autouse=True)
     def _set_up_database(self, clusters: Clusters) -> Iterator[None]:
         if self._testMethodName in CHECKS_NEEDING_EMPTY_DATABASE or isinstance(
             self, MIXINS_NEEDING_EMPTY_DATABASE
         ):
-            with clusters.acquire() as cluster:
-                self._addresses = cluster.addresses
+            with new_database(clusters.shared()) as self._addresses:
                 yield
         else:
             self._addresses = clusters.shared().addresses

@@ -1,21 +1,23 @@
-"""Empty clusters for the conformance tests. The next cluster starts while a test runs on the current cluster."""
+"""Empty clusters and empty databases for the conformance tests."""
 
 from __future__ import annotations
 
 import contextlib
+import itertools
 import os
 import shutil
 import tempfile
 from collections.abc import Callable, Iterator
-from concurrent.futures import Future, ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
 from raftstorage.ops.local import LocalCluster
+from raftstorage.proto import DATABASES_LEVEL
 
 from tests.support.commands import ForkedCluster, start_fork_server
+from tests.support.polling import wait_for
 
-#: Half the usual election timeout, because each cluster serves only one test.
+#: Half the usual election timeout, because most clusters serve only one test.
 FAST_ELECTIONS = {"tick_ms": 25}
 _HOME = tempfile.gettempdir()  # read before a ZODB test changes it
 
@@ -24,54 +26,35 @@ start_fork_server()  # before a test changes the temporary directory
 
 
 class Clusters:
-    """Provides empty clusters. Startup takes longer than most tests, so it overlaps with the previous test.
-
-    `end` kills a cluster's nodes and checks their logs for tracebacks.
-    """
+    """Provides clusters of three nodes. `end` kills a cluster's nodes and checks their logs for tracebacks."""
 
     def __init__(self, directory: Path, end: Callable[[LocalCluster], None]) -> None:
         self._directory = directory
         self._end = end
-        self._thread = ThreadPoolExecutor(1, "next-cluster")
-        self._started = 0
-        start_fork_server()
-        self._next = self._start()
+        self._numbers = itertools.count(1)
         self._kept = contextlib.ExitStack()
         self._shared: LocalCluster | None = None
-
-    def _start(self) -> Future[LocalCluster]:
-        self._started += 1
-        directory = self._directory / f"cluster-{self._started}"
-
-        def start() -> LocalCluster:
-            return ForkedCluster(nodes=3, directory=directory, options=FAST_ELECTIONS).__enter__()
-
-        return self._thread.submit(start)
 
     @contextlib.contextmanager
     def acquire(self) -> Iterator[LocalCluster]:
         """An empty cluster, which is removed afterwards."""
-        started, self._next = self._next, self._start()
-        cluster = started.result()
-        try:
-            yield cluster
-        finally:
-            self._end(cluster)
-            cluster.close()
-            shutil.rmtree(cluster.directory)
+        directory = self._directory / f"cluster-{next(self._numbers)}"
+        with ForkedCluster(nodes=3, directory=directory, options=FAST_ELECTIONS) as cluster:
+            try:
+                yield cluster
+            finally:
+                self._end(cluster)
+        shutil.rmtree(directory)
 
     def shared(self) -> LocalCluster:
-        """Return the same cluster each time, for tests that do not need an empty database."""
+        """Return the same cluster each time, for tests that do not disrupt it."""
         if self._shared is None:
-            self._shared = self._kept.enter_context(self.acquire())
+            self._shared = cluster = self._kept.enter_context(self.acquire())
+            wait_for(lambda: cluster.status(cluster.leader(60.0)).level >= DATABASES_LEVEL, "the feature level")
         return self._shared
 
     def close(self) -> None:
         self._kept.close()
-        cluster = self._next.result()
-        self._end(cluster)
-        cluster.close()
-        self._thread.shutdown()
 
 
 @pytest.fixture(autouse=True)

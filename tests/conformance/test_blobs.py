@@ -35,7 +35,7 @@ from tests.conformance.blob_suites import (
     run,
     suite_of,
 )
-from tests.conformance.cases import Hex, run_old_prefix
+from tests.conformance.cases import Hex, new_database, run_old_prefix
 
 if TYPE_CHECKING:
     from raftstorage.ops.local import LocalCluster
@@ -64,8 +64,9 @@ LEFT_OUT = {
 
 @pytest.fixture
 def on_a_cluster(clusters: Clusters) -> Iterator[Callable[[str], Any]]:
+    cluster = clusters.shared()
     with contextlib.ExitStack() as stack:
-        yield lambda blob_dir: Mirror(stack.enter_context(clusters.acquire()).addresses, blob_dir=blob_dir)
+        yield lambda blob_dir: Mirror(stack.enter_context(new_database(cluster)), blob_dir=blob_dir)
 
 
 @pytest.fixture

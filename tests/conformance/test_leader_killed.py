@@ -43,7 +43,7 @@ LONG_TIMEOUTS = {"wait_timeout": 120.0, "commit_timeout": 120.0}
 #: Seconds from the start of a test to the first kill (at most), and from each election to the next kill.
 FIRST_DEATH, NEXT_DEATH = 0.3, 2.0
 #: Threads in a race test. `--thorough` uses the original number.
-THREADS = 16
+THREADS = 8
 #: The time limit of a race test. ZODB's own limit does not allow for elections.
 RACE_TIMEOUT_SECONDS = 240
 

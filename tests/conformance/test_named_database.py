@@ -5,10 +5,9 @@ Each check gets a new database, which is dropped afterwards. CI runs a sample; `
 
 from __future__ import annotations
 
-import itertools
 import os
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, closing, contextmanager
+from contextlib import ExitStack, closing
 from typing import Any
 
 import pytest
@@ -20,7 +19,7 @@ from raftstorage.proto import DATABASES_LEVEL
 from ZODB.blob import Blob
 
 from tests.conformance.blob_suites import Mirror, parameters, run
-from tests.conformance.cases import Case, make_cases
+from tests.conformance.cases import Case, make_cases, new_database
 from tests.support.worker import Worker
 
 #: The checks that run without `--thorough`.
@@ -37,7 +36,6 @@ SAMPLE = {
 }
 #: The neighbour's pause between commits, which leaves CPU time for the checks.
 PAUSE_SECONDS = 0.02
-_numbers = itertools.count()
 
 
 @pytest.fixture(scope="module")
@@ -70,15 +68,6 @@ def busy_cluster(
         with Worker(work, PAUSE_SECONDS) as neighbour:
             yield cluster
         assert neighbour.count
-
-
-@contextmanager
-def new_database(cluster: LocalCluster) -> Iterator[str]:
-    """Create a database, yield its location, and drop it."""
-    name, catalog = f"check-{next(_numbers)}", Catalog(cluster.addresses, False)
-    catalog.create([name])
-    yield f"{cluster.addresses}/{name}"
-    catalog.drop(name, force=True)
 
 
 class OnNamedDatabase(Case):
