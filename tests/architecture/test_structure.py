@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import ast
+import functools
 import re
 import subprocess
 import sys
@@ -83,9 +84,20 @@ def is_dynamic_import(call: ast.Call) -> bool:
     return name in ("import_module", "__import__")
 
 
-def imports_of(path: Path) -> list[str]:
-    package = ".".join(["raftstorage", *path.relative_to(ROOT).parent.parts])
-    return list(imported_modules(ast.parse(path.read_text(), str(path)), package))
+@functools.cache
+def find_imports(source: str) -> list[ast.AST]:
+    """Return the import statements and dynamic imports in `source`. Many tests read the same files."""
+    return [
+        node
+        for node in ast.walk(ast.parse(source))
+        if isinstance(node, ast.Import | ast.ImportFrom)
+        or (isinstance(node, ast.Call) and is_dynamic_import(node))
+    ]
+
+
+def imports_of(path: Path, root: tuple[str, ...] = ("raftstorage",)) -> list[str]:
+    package = ".".join([*root, *path.relative_to(ROOT).parent.parts])
+    return [name for node in find_imports(path.read_text()) for name in imported_modules(node, package)]
 
 
 def node_imports(path: Path) -> list[tuple[str, str]]:
@@ -251,11 +263,11 @@ def import_graph(modules: dict[str, tuple[str, str]]) -> dict[str, set[str]]:
     graph: dict[str, set[str]] = {}
     for module, (package, source) in modules.items():
         targets = set()
-        for node in ast.walk(ast.parse(source)):
+        for node in find_imports(source):
             if isinstance(node, ast.ImportFrom):
                 base, *names = imported_modules(node, package)
                 targets |= {name if name in modules else base for name in names}
-            elif isinstance(node, ast.Import) or (isinstance(node, ast.Call) and is_dynamic_import(node)):
+            else:
                 targets.update(imported_modules(node, package))
         graph[module] = (targets & modules.keys()) - {module}
     return graph
@@ -307,12 +319,14 @@ def test_cycle_check_detects_each_kind_of_import(source: str) -> None:
 
 def test_test_modules_are_not_imported() -> None:
     """Tests share code through a helper module in their directory, or through `tests/support`."""
-    imports = set()
-    for path in source_files("tests"):
-        package = ".".join(path.relative_to(ROOT).parent.parts)
-        for name in imported_modules(ast.parse(path.read_text(), str(path)), package):
-            if name.startswith("tests.") and ".test_" in name:
-                imports.add((str(path.relative_to(ROOT)), name))
+    may_name_a_test_module = re.compile(r"(?<!def )\btest_")
+    imports = {
+        (str(path.relative_to(ROOT)), name)
+        for path in source_files("tests")
+        if may_name_a_test_module.search(path.read_text())
+        for name in imports_of(path, root=())
+        if name.startswith("tests.") and ".test_" in name
+    }
     assert imports == set()
 
 

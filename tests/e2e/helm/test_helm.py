@@ -36,12 +36,15 @@ KUBERNETES = ("1.27", "1.34", "1.37")
 #: Kinds that have no built-in Kubernetes schema, and are checked by assertions only. All others must be validated.
 UNKNOWN_KINDS = {"ServiceMonitor", "PrometheusRule", "Certificate"}
 
-#: Runs kubernetes-validate with a cache, because it would read all schema definitions again for each manifest.
+#: Runs kubernetes-validate with caches, because it would list and read the schemas again for each manifest, and
+#: with the C implementation of YAML.
 VALIDATOR = """
-import functools, sys
+import functools, sys, yaml
 from kubernetes_validate import utils
 from kubernetes_validate.__main__ import main
 utils.schema_contents = functools.cache(utils.schema_contents)
+utils.all_versions = functools.cache(utils.all_versions)
+yaml.SafeLoader = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
 sys.exit(main())
 """
 
