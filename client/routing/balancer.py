@@ -303,7 +303,7 @@ class ReplicaTable:
         return best
 
     def reset_sticky_reader(self) -> None:
-        """Make `choose_sticky_reader` choose anew for the next read."""
+        """Make `choose_sticky_reader` choose again for the next read."""
         self._sticky = None, 0
 
     def hedge_delay(self, replica: Replica, size: int = 0) -> float:

@@ -10,6 +10,9 @@ The comparison keeps reads where they are if all replicas are distant or overloa
 load. The best replica's delay is the whole round trip of a slow ping, even if the replica keeps sending: on a slow
 link, its data also delays the other replicas' answers. Delays are counted in ticks of the client's timer, so a
 stall of the client is not held against a replica.
+
+A replica stays late until it has answered promptly for 3 s. If its reads had to leave the client's zone, one
+prompt answer is enough.
 """
 
 from __future__ import annotations
@@ -27,8 +30,8 @@ TICK_SECONDS = 0.02
 MIN_LATE_TICKS, LATE_FACTOR = 5, 2
 #: At this delay of one replica, the other replicas are pinged for comparison.
 COMPARE_AFTER_TICKS = 2
-#: A delay counts against its replica until a ping is answered this much later. While reads have to leave the
-#: client's zone, which makes every one of them slow, the next answer is enough.
+#: A delay counts against its replica until a ping is answered this much later, unless reads have to leave the
+#: client's zone meanwhile, which makes every one of them slow.
 RECENT_SECONDS = 3.0
 #: The best replica is judged by its longest delay in this time. A replica that is prompt only because reads have
 #: left it would otherwise make the others late, and take over all their load.
