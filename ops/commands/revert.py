@@ -87,8 +87,8 @@ def revert(
     The folder's ancestors and everything outside it stay as they are; a deleted folder is inserted into its parent
     again. Objects keep their ids. The revert is one transaction, which can be undone. Run it where the classes on
     the path can be imported. It imports the modules that records name, and runs them with your credentials, so use
-    it only if you trust all writers. For Zope and Plone use `undo` or `restore --in-place`. Exit status: 0 done,
-    1 refused, 2 invalid arguments.
+    it only if you trust all writers. For Zope and Plone use `undo`, `restore --in-place` or
+    docs/examples/undelete.py. Exit status: 0 done, 1 refused, 2 invalid arguments.
     """
     from raftstorage.client.collections import NotUnique, StillReferred
     from raftstorage.client.objects.history.revert import apply_plan

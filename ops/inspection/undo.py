@@ -9,13 +9,15 @@ from typing import Any
 
 from raftstorage.client import ClientStorage
 from raftstorage.client.objects.database import Database
+from raftstorage.client.objects.history.revert_plan import UNDELETE_ADVICE, ZOPE_ROOT_KEY
 from raftstorage.client.objects.history.undo import UndoError
 from raftstorage.client.objects.opening import DEFAULT_CACHE_OBJECTS
 from raftstorage.client.objects.records.classes import ClassResolver
 from raftstorage.client.objects.records.graph import load_record_before
 from raftstorage.ops.output.errors import CommandError
 from raftstorage.proto.databases import DEFAULT_DATABASE
-from raftstorage.proto.tids import AFTER_ALL_TIDS
+from raftstorage.proto.records import may_have_attribute
+from raftstorage.proto.tids import AFTER_ALL_TIDS, Z64
 from raftstorage.proto.util.text import format_count
 from ZODB.Connection import TransactionMetaData
 from ZODB.POSException import ConflictError
@@ -78,7 +80,7 @@ def undo(
         raise CommandError("a database is given twice: remove it from --with", 2)
     parts = [[tid for tid in newest_first if _has_transaction(each, tid)] for each in storages]
     if missing := set(tids).difference(*parts):
-        raise CommandError(f"there is no transaction {max(missing).hex()}")
+        raise CommandError(f"there is no transaction {max(missing).hex()}{_advise_undelete(storage)}")
     # Keep the bytes as they were typed, even if they are not valid UTF-8.
     author, description = (each.encode(errors="surrogateescape") for each in (user, note))
     meta = TransactionMetaData(author, description or "undo " + " ".join(tid.hex() for tid in newest_first))
@@ -108,6 +110,12 @@ def _has_transaction(storage: ClientStorage, tid: bytes) -> bool:
     return next(iter(storage.iterator(tid, tid)), None) is not None
 
 
+def _advise_undelete(storage: ClientStorage) -> str:
+    """Return a sentence to append to a refusal if the database may hold a Plone site, and otherwise ""."""
+    root = load_record_before(storage, Z64, AFTER_ALL_TIDS) or b""
+    return f". {UNDELETE_ADVICE}" if may_have_attribute(root, ZOPE_ROOT_KEY) else ""
+
+
 def _undo_part(
     storage: ClientStorage,
     meta: TransactionMetaData,
@@ -134,6 +142,7 @@ def _undo_part(
         which = f"transaction {error.tid.hex()}" if error.tid else "a transaction"
         hint = " (with --resolve, the objects' classes may be able to resolve the conflict, if they are installed)"
         more = hint if not resolve and _CONFLICT_TEXT in str(error) else ""
+        more += _advise_undelete(storage)
         raise CommandError(
             f"nothing was undone, because {which} cannot be undone: {printable(str(error))}{more}"
         ) from None

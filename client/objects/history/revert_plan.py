@@ -38,10 +38,15 @@ SharedPolicy = Literal["include", "skip", "refuse"]
 MAX_LISTED_OBJECTS = 20
 #: The key of Zope's application object in the root mapping.
 ZOPE_ROOT_KEY = "Application"
+UNDELETE_ADVICE = (
+    "To recover a deleted Plone page or folder and keep later edits, run docs/examples/undelete.py (see "
+    "docs/operations/restore.md)"
+)
 ZOPE_REFUSAL = (
     "cannot revert part of a Zope or Plone site: folder listings and catalogs outside that part would no longer "
-    "match it. Nothing was changed. Find the transaction with `raftstorage log` and reverse it with `raftstorage "
-    "undo`. After a pack, use `raftstorage restore` and copy the content from the restored site"
+    f"match it. Nothing was changed. {UNDELETE_ADVICE}. For other changes, find the transaction with `raftstorage "
+    "log` and reverse it with `raftstorage undo`. After a pack, use `raftstorage restore` and copy the content "
+    "from the restored site"
 )
 
 

@@ -297,6 +297,7 @@ def test_part_of_a_zope_site_is_refused(db_address):
     for path in ["Application.site.reports", "Application.site", "/site/reports", *(f"0x{o.hex()}" for o in oids)]:
         done = revert(db_address, path, tid.hex())
         assert (done.exit_code, "raftstorage undo" in done.stderr) == (1, True), path
+        assert "docs/examples/undelete.py" in done.stderr or "it has been deleted" in done.stderr, path
     with (
         open_database(db_address) as db,
         db.at(tid) as past,
@@ -305,6 +306,19 @@ def test_part_of_a_zope_site_is_refused(db_address):
     ):
         connection.revert(past.get(oids[1]))
     assert last_tid(db_address) == before
+
+
+@pytest.mark.parametrize(("key", "is_zope"), [("Application", True), ("shop", False)])
+def test_the_refusals_of_undo_name_the_plone_script_only_for_zope(db_address, key, is_zope):
+    with open_database(db_address) as db:
+        tids = []
+        for value in range(2):
+            with db.transaction() as connection:
+                connection.root[key] = value
+            tids.append(last_tid(db_address))
+    for tid, refusal in ((tids[0], "a later transaction"), ("0" * 15 + "1", "there is no transaction")):
+        done = CliRunner().invoke(app, ["undo", tid, "--addresses", db_address], catch_exceptions=False)
+        assert (done.exit_code, refusal in done.stderr, "undelete.py" in done.stderr) == (1, True, is_zope)
 
 
 def test_references_from_other_databases_cause_a_warning(db_address):
