@@ -37,7 +37,7 @@ from raftstorage.client import BackupStorage
 from zc.relation.interfaces import ICatalog
 from ZODB.blob import Blob
 from ZODB.DB import getTID
-from ZODB.POSException import POSKeyError, ReadConflictError, StorageError
+from ZODB.POSException import ConflictError, POSKeyError, ReadConflictError, StorageError
 from ZODB.TimeStamp import TimeStamp
 from zope.component import getUtility
 from zope.component.hooks import setSite
@@ -375,6 +375,24 @@ def check_version() -> None:
         )
 
 
+def recover(site: Any, old: Any, options: argparse.Namespace) -> Recovery:
+    """Run the recovery in one transaction, which is repeated after a conflict, and aborted for a preview."""
+    try:
+        for attempt in transaction.manager.attempts(MAX_COMMIT_ATTEMPTS):
+            with attempt as current:
+                current.note(f"undelete {options.path}")
+                recovery = Recovery(site, old)
+                recovery.run(options.to)
+                if not options.commit:
+                    transaction.abort()
+    except ConflictError as error:
+        raise Refusal(
+            f"all {MAX_COMMIT_ATTEMPTS} attempts conflicted with other commits ({error}). Run the script again "
+            "while fewer editors save"
+        ) from None
+    return recovery
+
+
 def undelete(app: Any, options: argparse.Namespace) -> None:
     if not options.allow_untested:
         check_version()
@@ -396,13 +414,7 @@ def undelete(app: Any, options: argparse.Namespace) -> None:
             raise Refusal("the history has no deleted item there. Check the path. After a pack, use --backup")
         cleanup.callback(old._p_jar.close)
         moment = str(TimeStamp(old._p_jar.before))
-        for attempt in transaction.manager.attempts(MAX_COMMIT_ATTEMPTS):
-            with attempt as current_transaction:
-                current_transaction.note(f"undelete {options.path}")
-                recovery = Recovery(site, old)
-                recovery.run(options.to)
-                if not options.commit:
-                    transaction.abort()
+        recovery = recover(site, old, options)
     print(f"Items as they were before {moment} UTC:", *recovery.recovered, sep="\n  ")
     if recovery.losses:
         print("Not recovered:", *recovery.losses, sep="\n  ")
