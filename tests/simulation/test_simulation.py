@@ -54,42 +54,34 @@ for seed in range({start}, {stop}):
 """
 
 
-def test_runs_are_deterministic_across_interpreters() -> None:
-    def hashes(hash_seed: str) -> list[str]:
-        code = HASHES.format(start=0, stop=5)
-        run = subprocess.run(
-            [sys.executable, "-c", code],
-            cwd=ROOT,
-            env=os.environ | {"PYTHONHASHSEED": hash_seed},
-            capture_output=True,
-            text=True,
-            check=True,
-            timeout=120,
-        )
-        return run.stdout.split()
-
-    first = hashes("1")
-    assert len(set(first)) == 5
-    assert hashes("2") == first
-
-
-def test_the_digest_identifies_the_trace() -> None:
-    lines: list[str] = []
-    plan = Plan.draw(3)
-    traced = Simulation(plan, lines.append).run()
-    assert len(lines) == traced.lines > 100
-    assert Simulation(plan).run().digest == traced.digest
-    assert Simulation(Plan.draw(4)).run().digest != traced.digest
-
-
 @functools.cache
 def run(seed: int) -> Result:
     return Simulation(Plan.draw(seed)).run()
 
 
+def test_runs_are_deterministic_across_interpreters() -> None:
+    other_hash_seed = "2" if os.environ.get("PYTHONHASHSEED") == "1" else "1"
+    digests = subprocess.check_output(
+        [sys.executable, "-c", HASHES.format(start=0, stop=5)],
+        cwd=ROOT,
+        env=os.environ | {"PYTHONHASHSEED": other_hash_seed},
+        text=True,
+        timeout=120,
+    ).split()
+    assert len(set(digests)) == 5
+    assert [run(seed).digest for seed in range(5)] == digests
+
+
+def test_the_digest_identifies_the_trace() -> None:
+    lines: list[str] = []
+    traced = Simulation(Plan.draw(3), lines.append).run()
+    assert len(lines) == traced.lines > 100
+    assert run(3).digest == traced.digest != run(4).digest
+
+
 @pytest.mark.parametrize("number", range(5))
 def test_a_seed_passes(number: int) -> None:
-    """The sample for `tests/run --quick`. A full run reuses the results."""
+    """A short sample, whose results the other tests reuse."""
     assert not run(number).failure
 
 
