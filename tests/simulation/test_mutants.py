@@ -2,12 +2,16 @@
 
 from __future__ import annotations
 
+import itertools
+from unittest.mock import Mock
+
 import pytest
 
 from tests.simulation.campaign import run_seeds
 from tests.simulation.mutants.catalog import BY_NAME, FOCUS, MUTANTS, SEEDS, likely_first
+from tests.simulation.network import NetworkConditions
 from tests.simulation.shrink import describe_run, failure_kind, shrink
-from tests.simulation.simulation import Plan
+from tests.simulation.simulation import Plan, Result
 
 
 def caught(name: str) -> tuple[int, str]:
@@ -25,8 +29,14 @@ def test_every_mutant_is_caught(name: str) -> None:
     caught(name)
 
 
-def test_a_failure_is_shrunk_and_described() -> None:
-    name = "applies_without_looking_for_conflicts"
+@pytest.mark.parametrize(
+    "name",
+    [
+        "acknowledges_before_the_write",
+        pytest.param("applies_without_looking_for_conflicts", marks=pytest.mark.thorough),
+    ],
+)
+def test_a_failure_is_shrunk_and_described(name: str) -> None:
     seed, failure = caught(name)
     with BY_NAME[name]():
         plan = Plan.draw(seed)
@@ -35,3 +45,16 @@ def test_a_failure_is_shrunk_and_described() -> None:
     assert failure_kind(story[-1].removeprefix("==> ")) == failure_kind(failure)
     assert len(small.faults) < len(plan.faults) or not plan.faults
     assert len(story) < 1000
+
+
+def test_shrinking_keeps_exactly_the_faults_that_the_failure_needs() -> None:
+    """A mock replaces the runs, of which a failure that needs faults takes many."""
+    plan = next(plan for plan in map(Plan.draw, itertools.count()) if len(plan.faults) > 5 and plan.clients > 1)
+    needed = (plan.faults[1], plan.faults[4])
+
+    def run(candidate: Plan) -> Result:
+        found = sum(fault in candidate.faults for fault in needed)
+        return Mock(Result, failure=["", "another failure", "n2 lost entry 17"][found])
+
+    small = shrink(plan, "n1 lost entry 5", run)
+    assert (small.faults, small.clients, small.conditions) == (needed, 1, NetworkConditions())
