@@ -19,13 +19,16 @@ def _count(frame: FrameType, event: str, argument: object) -> None:
 
 
 def begin() -> None:
-    """Start counting in this thread and in all threads started later."""
+    """Count in all threads that are started later."""
     threading.setprofile(_count)
-    sys.setprofile(_count)
 
 
 def found() -> dict[str, int]:
-    """Return the calls so far, keyed by "file:function"."""
+    """Return the calls so far, keyed by "file:function".
+
+    The calls of this thread count from the first report on, because counting would make its imports very slow.
+    """
+    sys.setprofile(_count)
     calls: Counter[str] = Counter()
     for code, times in dict.copy(_calls).items():  # copy atomically: other threads keep counting
         calls[f"{code.co_filename}:{code.co_qualname}"] += times
