@@ -20,6 +20,7 @@ from raftstorage.proto import storage_pb2 as pb
 from ZODB.utils import z64
 
 from tests.e2e.charts import pinned_helm
+from tests.support.commands import ForkedProcess
 from tests.support.commits import commit
 
 if TYPE_CHECKING:
@@ -142,6 +143,19 @@ def start_writers(rng: random.Random) -> Callable[..., Workload]:
         return Workload(addresses, count, rng, pause=pause, patient=True)
 
     return start
+
+
+@pytest.fixture
+def fork_nemesis_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Fork the nodes of a NemesisCluster. They then lack the library that injects faults into syncs."""
+    from tests.e2e.nemesis.cluster import NemesisCluster
+
+    def launch(cluster: NemesisCluster, i: int) -> ForkedProcess:
+        arguments = [cluster.network.name(i), *cluster.command(i)[3:]]
+        return ForkedProcess("tests.e2e.nemesis.in_namespace", arguments, cluster.log_path(i))
+
+    monkeypatch.setattr(NemesisCluster, "launch", launch)
+    monkeypatch.setattr(NemesisCluster, "syncs", lambda *_: pytest.fail("a forked node has no sync faults"))
 
 
 SAMPLE = re.compile(r"^(?P<name>[a-zA-Z_:][\w:]*)(?:\{(?P<labels>[^}]*)\})? (?P<value>\S+)", re.MULTILINE)

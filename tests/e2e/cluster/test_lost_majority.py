@@ -103,9 +103,9 @@ def test_without_a_leader_a_command_that_needs_the_clusters_view_has_no_result(s
 def test_a_majority_is_lost_and_one_node_recovered(tmp_path: Path) -> None:
     with ForkedCluster(3, tmp_path / "cluster") as cluster:
         db = DB(ClientStorage(cluster.addresses, wait_timeout=2 * SECONDS))
-        # A joining node receives the log in batches, and the first ones have the membership from before the
-        # recovery.
-        commit(db, *"a" * 1500)
+        # A joining node receives the log in batches of 1,024 entries, and the first batch has the membership from
+        # before the recovery.
+        commit(db, *"a" * 1100)
         commit(db, *"abcdef")
         eventually(lambda: cluster.status(2).last_tid == db.lastTransaction(), "the third node to catch up")
         old = eventually(lambda: cluster.status(2).history, "a timeline id")

@@ -53,10 +53,12 @@ def _skip_if(reason: str) -> None:
 
 
 @pytest.mark.parametrize("kind", ["failing sync", "full disk", "damaged log", "damaged database", "delay", "stop"])
-def test_one_kind_of_fault(kind: str, seed: int, disk_directory: Path) -> None:
+def test_one_kind_of_fault(kind: str, seed: int, disk_directory: Path, request: pytest.FixtureRequest) -> None:
     """The node reacts as `faults.py` requires, the cluster continues, and the history is consistent."""
     _skip_if(network.namespaces_skip_reason())
     _skip_if({"failing sync": disk.shim_skip_reason, "delay": network.delay_skip_reason}.get(kind, str)())
+    if kind != "failing sync":
+        request.getfixturevalue("fork_nemesis_nodes")
     plan = Plan(seed, 0.0, clients=3)
     directory = disk_directory / "cluster"
     with start_run(plan, random.Random(seed), print, directory, small_disks=(seed % 3,)) as running:
@@ -86,6 +88,7 @@ def spoiled_histories_are_found_out(history: Any, truth: list[Any]) -> None:
         check_all(replace(history, events=[*events[:at], stale, *events[at + 1 :]]), truth)
 
 
+@pytest.mark.usefixtures("fork_nemesis_nodes")
 def test_corrupt_table_never_yields_wrong_data(
     nodes: NemesisCluster,
     open_storage: Callable[..., Any],
@@ -139,6 +142,7 @@ def count_correct_reads(raw: Callable[..., Any], address: str, data: dict[bytes,
     return right
 
 
+@pytest.mark.usefixtures("fork_nemesis_nodes")
 def test_leader_with_a_corrupt_database_does_not_block_writes(
     nodes: NemesisCluster,
     open_storage: Callable[..., Any],
@@ -201,6 +205,7 @@ def test_leader_whose_disk_hangs_steps_down(
 @pytest.mark.parametrize(
     "parted", [False, True], ids=["reconnected", "reconnected, but partitioned from its peers"]
 )
+@pytest.mark.usefixtures("fork_nemesis_nodes")
 def test_deposed_leader_gives_no_stale_response(
     nodes: NemesisCluster,
     open_storage: Callable[..., Any],

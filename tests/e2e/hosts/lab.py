@@ -135,7 +135,7 @@ class Lab(ExitStack):
         """Poll `condition`, and record a shortfall if it does not hold within `seconds`."""
         deadline = time.monotonic() + seconds * self.time_scale
         while not (holds := condition()) and time.monotonic() < deadline:
-            time.sleep(0.25)
+            time.sleep(0.25 * self.time_scale)  # a check may start an interpreter
         self.expect(holds, f"waited {seconds * self.time_scale:.0f} s in vain until {what}")
 
     # ---- setup ----
