@@ -35,6 +35,9 @@ IMPORTING_TESTS = """
 def server(): import moto.server
 def test_large_in_fixture(server): pass
 def test_large_in_call(): import matplotlib
+def test_large_and_wrapped():
+    try: import relstorage
+    except ImportError: raise ValueError from None
 def test_misspelled(): import no_such_module
 """
 
@@ -57,12 +60,14 @@ def test_a_quick_run_leaves_out_only_what_is_slow_large_or_starts_nodes(tmp_path
     assert (tmp_path / durations.RECORD).read_text().splitlines()[2:] == [" 20.0   2 test_a.py::test_slow"]
 
     (tmp_path / "test_a.py").write_text(TESTS + "def test_new(): time.mock_seconds += 1000" + IMPORTING_TESTS)
+    (tmp_path / "test_b.py").write_text("import gevent")  # an error in the collection would stop the run
     assert run_pytest(tmp_path, "-p", "tests.support.quick") == {
         "test_cheap": "PASSED",
         "test_failover": "PASSED",
         "test_new": "PASSED",
         "test_large_in_fixture": "SKIPPED",
         "test_large_in_call": "SKIPPED",
+        "test_large_and_wrapped": "SKIPPED",
         "test_misspelled": "FAILED",
     }
 

@@ -34,19 +34,28 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_runtest_setup():
-    return (yield from _skip_without_large_module())
+def pytest_make_collect_report(collector: pytest.Collector):
+    report = yield
+    if report.failed:
+        _skip_for_large_module(report, collector, report.call.excinfo)
+    return report
 
 
 @pytest.hookimpl(wrapper=True)
-def pytest_runtest_call():
-    return (yield from _skip_without_large_module())
+def pytest_runtest_makereport(item: pytest.Item, call: pytest.CallInfo):
+    report = yield
+    if report.failed:
+        _skip_for_large_module(report, item, call.excinfo)
+    return report
 
 
-def _skip_without_large_module():
-    try:
-        return (yield)
-    except ModuleNotFoundError as error:
-        if (module := (error.name or "").partition(".")[0]) in LARGE_MODULES:
-            pytest.skip(f"a quick run does not use {module}")
-        raise
+def _skip_for_large_module(
+    report, node: pytest.Item | pytest.Collector, failure: pytest.ExceptionInfo | None
+) -> None:
+    """Turn the failure into a skip if its cause is the import of a large module. ZConfig wraps such an error."""
+    error = failure and failure.value
+    while error is not None:
+        if isinstance(error, ModuleNotFoundError) and (name := str(error.name).split(".")[0]) in LARGE_MODULES:
+            report.outcome, report.longrepr = "skipped", (str(node.path), 0, f"a quick run does not use {name}")
+            return
+        error = error.__context__
