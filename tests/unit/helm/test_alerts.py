@@ -23,7 +23,7 @@ ALERTS = {rule["alert"]: rule for rule in GROUP["rules"]}
 @pytest.mark.integration
 def test_alerts_fire_for_faults_only() -> None:
     promtool("check", "rules", RULES)
-    promtool("test", "rules", HERE / "firing.yaml", HERE / "quiet.yaml", HERE / "weeks.yaml")
+    promtool("test", "rules", *sorted(HERE.glob("*.yaml")))
 
 
 def test_nodes_export_the_metrics_that_subscriber_alerts_use() -> None:
