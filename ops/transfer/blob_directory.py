@@ -7,7 +7,8 @@ from functools import lru_cache
 from pathlib import Path
 from typing import BinaryIO
 
-from raftstorage.client.blobs.layout import BUSHY, detect_layout
+from raftstorage.client.blobs.layout import BUSHY, LAWN, detect_layout
+from raftstorage.ops.output.errors import CommandError
 from raftstorage.proto.util.files import make_directory_durably, open_durably
 from ZODB.blob import LAYOUT_MARKER, FilesystemHelper
 from ZODB.POSException import POSKeyError
@@ -61,11 +62,36 @@ class SourceBlobDirectory:
             return _ALL_OIDS
 
 
+def require_datafs_layout(blob_dir: Path) -> str:
+    """Return the layout of a blob directory, which may be missing. Raises CommandError if it is a cache."""
+    layout = detect_layout(blob_dir) or BUSHY
+    if layout not in (BUSHY, LAWN):
+        raise CommandError(
+            f"{blob_dir} is a blob cache (layout `{layout}`), not the blob directory of a Data.fs", 2
+        )
+    return layout
+
+
+def require_unused(blob_dir: Path, data_file: Path) -> None:
+    """Raise CommandError if the blob directory for the new file `data_file` already has files.
+
+    FileStorage deletes the whole blob directory when it creates a Data.fs. Nor can two files share a directory,
+    because they overwrite and pack each other's blobs.
+    """
+    files = (Path(parent, name) for parent, _, names in os.walk(blob_dir) for name in names)
+    if found := next((each for each in files if each != blob_dir / LAYOUT_MARKER), None):
+        raise CommandError(
+            f"cannot create {data_file} with the blob directory {blob_dir}: that directory already has files that "
+            f"could be lost, such as {found}. Check both paths, and give a new Data.fs a new blob directory",
+            2,
+        )
+
+
 def prepare_blob_directory(blob_dir: Path) -> None:
     """Create the directory and its layout marker durably. FileStorage needs the marker, but does not sync it."""
+    layout = require_datafs_layout(blob_dir)
     make_directory_durably(blob_dir)
     marker = blob_dir / LAYOUT_MARKER
     if not marker.exists() or marker.stat().st_size == 0:
-        layout = detect_layout(blob_dir) or BUSHY
         with open_durably(marker) as file:
             file.write(layout.encode())

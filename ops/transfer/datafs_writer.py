@@ -14,7 +14,7 @@ from raftstorage.proto.util.files import sync_directory, sync_file
 from zc.lockfile import LockError, LockFile
 from ZODB.FileStorage import FileStorage, packed_version
 
-from .blob_directory import prepare_blob_directory
+from .blob_directory import prepare_blob_directory, require_unused
 from .datafs_reader import DataFile, Progress, ignore_progress
 from .endpoints import COPY_PREFIX, Target, is_data_file, open_other_target
 from .receipt import ReceiptFile
@@ -79,7 +79,11 @@ def _open_new_file(path: Path, blob_dir: Path | None) -> Iterator[Target]:
     if partial.exists():
         _prepare_existing(partial)
         _truncate_unfinished(partial)
+    elif blob_dir is not None:
+        require_unused(blob_dir, path)
     try:
+        if not partial.exists():  # if FileStorage created the file, it would replace the blob directory
+            partial.write_bytes(packed_version)
         with _open(partial, blob_dir) as target:
             target.receipt_file = ReceiptFile(partial, path)
             yield target

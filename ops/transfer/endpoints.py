@@ -25,7 +25,7 @@ from urllib.parse import parse_qsl
 
 from raftstorage.client import ClientDisconnected, ClientStorage
 from raftstorage.client.backup.storage import SCHEME, get_archive, open_backup
-from raftstorage.client.blobs.layout import BUSHY, LAWN, detect_layout
+from raftstorage.client.blobs.layout import BUSHY, LAWN
 from raftstorage.client.cluster import Call
 from raftstorage.client.cluster.calls import gc_marker
 from raftstorage.client.cluster.calls.blobs import crc32c
@@ -56,7 +56,7 @@ from ZODB.FileStorage import FileStorage
 from ZODB.interfaces import IBlobStorageRestoreable, IStorageIteration, IStorageRestoreable
 from ZODB.POSException import POSKeyError, UndoError
 
-from .blob_directory import SourceBlobDirectory, prepare_blob_directory
+from .blob_directory import SourceBlobDirectory, prepare_blob_directory, require_datafs_layout, require_unused
 from .datafs_reader import Corruption, DataFile, NotADataFile, PackBound, Progress, ignore_progress
 from .receipt import ReceiptFile
 
@@ -225,12 +225,7 @@ class Endpoint:
         """Read blobs from the blob directory of a Data.fs, without changing that directory."""
         if not blob_dir.is_dir():
             raise CommandError(f"no such directory: {blob_dir}", 2)
-        layout = detect_layout(blob_dir) or BUSHY
-        if layout not in (BUSHY, LAWN):
-            raise CommandError(
-                f"{blob_dir} is a blob cache (layout `{layout}`), not the blob directory of a Data.fs", 2
-            )
-        self._blob_directory = SourceBlobDirectory(blob_dir, layout)
+        self._blob_directory = SourceBlobDirectory(blob_dir, require_datafs_layout(blob_dir))
         self.open_blob = self._blob_directory.open_file
 
     def _has_file(self, record: Any) -> bool:
@@ -549,6 +544,8 @@ def open_other_target(text: str, blob_dir: Path | None = None, wait_timeout: flo
     if blob_dir is not None:
         with ExitStack() as stack:
             stack.callback(storage.close)
+            if _last_tid(storage) == Z64:
+                require_unused(blob_dir, Path(storage.getName()))
             prepare_blob_directory(blob_dir)
             storage = BlobStorage(str(blob_dir), storage)
             stack.pop_all()
@@ -610,7 +607,9 @@ def _open_uri(text: str) -> Any:
     except ImportError:
         raise CommandError(missing_extra_message(f"opening {text}", "zeo"), 2) from None
     try:
-        return zodburi.resolve_uri(text)[0]()
+        open_storage = zodburi.resolve_uri(text)[0]
+        _protect_blob_directories(getattr(open_storage, "__self__", None))  # the section of a zconfig:// URI
+        return open_storage()
     except (KeyError, ValueError) as error:
         if isinstance(error, POSKeyError):
             raise
@@ -639,12 +638,29 @@ def _open_config(path: Path) -> Any:
     if len(found) != 1:
         raise CommandError(f"{path} must define exactly one database or storage, but defines {len(found)}", 2)
     (factory,) = found
+    _protect_blob_directories(factory)
     try:
         return (factory.config.storage if isinstance(factory, ZODBDatabase) else factory).open()
     except ModuleNotFoundError as error:
         if (error.name or "").partition(".")[0] != "ZEO":
             raise
         raise CommandError(missing_extra_message(f"the ZEO client in {path}", "zeo"), 2) from None
+
+
+def _protect_blob_directories(section: object) -> None:
+    """Raise CommandError if opening a ZConfig section would create a Data.fs, and so delete existing blobs."""
+    from ZODB.config import FileStorage as FileStorageSection
+
+    config: Any = getattr(section, "config", None)
+    if isinstance(section, list):
+        for each in section:
+            _protect_blob_directories(each)
+    elif isinstance(section, FileStorageSection):
+        if config.blob_dir and not config.read_only and not Path(config.path).exists():
+            require_unused(Path(config.blob_dir), Path(config.path))
+    elif hasattr(config, "getSectionAttributes"):
+        for name in config.getSectionAttributes():
+            _protect_blob_directories(getattr(config, name))
 
 
 class ClusterEndpoint(Target):

@@ -279,7 +279,7 @@ def test_resumed_export_includes_durable_blobs_of_the_killed_run(disk, source, t
         add_blobs(source, tmp_path)
     elif kind in ("deleted", "older"):  # the killed run ends exactly where the remaining receipt does
         run(*export)
-        older, older_blobs = path.read_bytes(), set(blobs.rglob("*.blob"))
+        older, older_blobs = path.read_bytes(), set(blobs.rglob("*.blob") if kind == "older" else ())
         add_blobs(source, tmp_path)
         run(*export)
         for each in {path, disk.root / "Data.fs.index", *blobs.rglob("*.blob")} - older_blobs:

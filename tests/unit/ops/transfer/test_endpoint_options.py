@@ -95,6 +95,47 @@ def test_a_source_with_its_own_blobs_warns_of_blob_dir(kind, origin, tmp_path, d
     assert read_blob(db_address, tmp_path) == b"content" and not (tmp_path / "other").exists()
 
 
+#: The ways to name a missing Data.fs, each with the configuration file that it needs.
+NEW_FILES = {
+    "Data.fs": (["{0}/new.fs", "--blob-dir", "{0}/blobs"], ""),
+    "file URI": (["file://{0}/new.fs", "--blob-dir", "{0}/blobs"], ""),
+    "section": (["{0}/new.conf"], "{}"),
+    "nested section": (["{0}/new.conf"], "<zodb>\n<demostorage>\n{}\n</demostorage>\n</zodb>"),
+    "zconfig URI": (["zconfig://{0}/new.conf"], "{}"),
+}
+
+
+@pytest.mark.parametrize("kind", NEW_FILES)
+def test_a_new_file_never_takes_over_a_directory_with_files(kind, origin, tmp_path, db_address):
+    """FileStorage deletes the blob directory of a file that it creates."""
+    arguments, wrapper = NEW_FILES[kind]
+    arguments = [each.format(tmp_path) for each in arguments]
+    section = f"<filestorage>\n path {tmp_path}/new.fs\n blob-dir {tmp_path}/blobs\n</filestorage>"
+    (tmp_path / "new.conf").write_text(wrapper.format(section))
+    (old := tmp_path / "blobs/0x00/old.blob").parent.mkdir(parents=True)
+    old.write_bytes(b"old")
+    assert "already has files" in run("export", *arguments, "--cluster", origin, status=2)
+    if wrapper:
+        assert "already has files" in run("import", *arguments, "--cluster", db_address, status=2)
+    assert old.read_bytes() == b"old"
+
+
+def test_a_new_file_keeps_its_empty_blob_directory(origin, tmp_path):
+    """The directory may be a mount point or a link, or have its own permissions."""
+    (tmp_path / "volume/lost+found").mkdir(parents=True)
+    (tmp_path / "blobs").symlink_to("volume")
+    run("export", tmp_path / "new.fs", "--blob-dir", tmp_path / "blobs", "--cluster", origin)
+    assert (tmp_path / "volume/lost+found").exists() and list(files(tmp_path / "volume").values()) == [b"content"]
+
+
+@pytest.mark.parametrize("scheme", ["", "file://"])
+def test_an_export_stores_no_blobs_in_a_cache(scheme, origin, tmp_path):
+    ClientStorage(origin, blob_dir=tmp_path / "cache").close()
+    ZODB.DB(str(tmp_path / "empty.fs")).close()
+    arguments = f"{scheme}{tmp_path}/empty.fs", "--blob-dir", tmp_path / "cache", "--cluster", origin
+    assert "is a blob cache" in run("export", *arguments, status=2)
+
+
 @pytest.mark.parametrize(("query", "expected"), [("", 7), ("?cache_size=1MB", 7), ("?wait_timeout=9", 9)])
 def test_timeout_applies_to_a_cluster_uri_without_its_own(origin, query, expected):
     uri = f"raftstorage+embedded://{origin.removeprefix('embedded:')}{query}"
