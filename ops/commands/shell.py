@@ -21,6 +21,8 @@ from raftstorage.ops.output.terminal import cli_command, echo
 from raftstorage.proto.util.paths import expand_path
 
 EMBEDDED_LOCATION = re.compile(r"embedded:(.+)|raftstorage\+embedded://([^?]+).*")
+#: The defaults of --timeout. With a URI, the shell waits as long as an application does.
+TIMEOUT_SECONDS, URI_TIMEOUT_SECONDS = 10.0, 30.0
 BANNER = """\
 {db!r}
 Variables: root, connection, db, transaction. Call transaction.commit() to save your changes, and
@@ -35,8 +37,12 @@ def shell(
     command: Annotated[str, typer.Option("--command", "-c", help="Run this Python code and exit.")] = "",
     read_only: Annotated[bool, typer.Option("--read-only", help="Open the database read-only.")] = False,
     wait_timeout: Annotated[
-        float, timeout_option("How long to wait for the cluster. Ignored for a URI, which has its own option.")
-    ] = 10.0,
+        float | None,
+        timeout_option(
+            "How long to wait for the cluster, unless its URI sets wait_timeout. "
+            f"Default: {TIMEOUT_SECONDS:g}s, or {URI_TIMEOUT_SECONDS:g}s for a URI."
+        ),
+    ] = None,
 ) -> None:
     """Open a Python shell on a database, with the variables root, connection, db and transaction.
 
@@ -47,6 +53,8 @@ def shell(
     if new_directory and not command and sys.stdin.isatty():
         typer.confirm(f"There is no database in {new_directory}. Create one?", abort=True)
     sys.path.insert(0, "")
+    if wait_timeout is None:
+        wait_timeout = URI_TIMEOUT_SECONDS if "://" in addresses else TIMEOUT_SECONDS
     with open_objects(addresses, wait_timeout, read_only=read_only) as db:
         if new_directory:
             echo(f"created an empty database in {new_directory.absolute()}", err=True)

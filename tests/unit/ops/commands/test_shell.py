@@ -51,6 +51,22 @@ def test_scripts_and_commands(db_address: str, capsys: pytest.CaptureFixture[str
     assert (done.exit_code, "ReadOnlyError" in done.stderr) == (1, True)
 
 
+@pytest.mark.parametrize(
+    ("location", "options", "expected"),
+    [
+        ("embedded:{}", [], 10),
+        ("embedded:{}", ["--timeout", "7"], 7),
+        ("raftstorage+embedded://{}", [], 30),
+        ("raftstorage+embedded://{}", ["--timeout", "7"], 7),
+        ("raftstorage+embedded://{}?wait_timeout=9", ["--timeout", "7"], 9),
+    ],
+)
+def test_timeout(db_address: str, location: str, options: list[str], expected: int) -> None:
+    script = "print(db.storage.cluster.wait_timeout)"
+    done = CliRunner().invoke(app, ["shell", location.format(Path.cwd() / "data"), *options, "-c", script])
+    assert float(done.stdout) == expected
+
+
 def test_a_backup_can_be_opened(db_address: str) -> None:
     def run(*args: str) -> str:
         done = CliRunner().invoke(app, [*args])
