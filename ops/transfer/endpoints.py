@@ -426,11 +426,10 @@ class Target(Endpoint):
 
     def _restore_blob(self, record: Any, blob: Any, transaction: Any) -> None:
         if not IBlobStorageRestoreable.providedBy(self.storage):
-            is_zeo = type(self.storage).__module__.startswith("ZEO.")  # ZEO's protocol cannot restore a blob
-            advice = "stop the ZEO server, and export to its Data.fs" if is_zeo else self.blob_advice
             raise CommandError(
                 f"{self.name} does not support blobs, but object {record.oid.hex()} of transaction "
-                f"{record.tid.hex()} is a blob. Earlier transactions were copied. To store blobs, {advice}"
+                f"{record.tid.hex()} is a blob. Earlier transactions were copied. "
+                f"To store blobs, {self.blob_advice}"
             )
         file = self._stage_blob(blob)
         try:
@@ -563,16 +562,20 @@ def _accepts_blob_dir(storage: Any) -> bool:
 def _decline_blob_dir(endpoint: Endpoint, blob_dir: Path | None) -> None:
     """Make the endpoint advise its own setting instead of --blob-dir, and warn if that option was given."""
     scheme = endpoint.name.partition(":")[0]
-    if not _is_uri(endpoint.name) or scheme == "zconfig":
+    is_zeo_target = isinstance(endpoint, Target) and type(endpoint.storage).__module__.startswith("ZEO.")
+    if is_zeo_target:  # ZEO's protocol cannot restore a blob
+        endpoint.blob_advice = "stop the ZEO server, and export to its Data.fs"
+    elif not _is_uri(endpoint.name) or scheme == "zconfig":
         endpoint.blob_advice = "set blob-dir in the storage's section (a new directory, if it is a client's cache)"
     elif scheme == "file":
         endpoint.blob_advice = "set blobstorage_dir=DIR in the URI"
     elif scheme == "demo":
-        endpoint.blob_advice = "set blob_dir=DIR in the inner URIs, or blobstorage_dir=DIR for file://"
+        endpoint.blob_advice = "give each inner URI its own blob_dir=DIR (for file://, blobstorage_dir=DIR)"
     else:
         endpoint.blob_advice = "set blob_dir=DIR in the URI (a new directory, if it is a client's cache)"
     if blob_dir is not None:
-        advice = "This storage has its own" if endpoint.open_blob else f"Instead, {endpoint.blob_advice}"
+        has_own = endpoint.open_blob is not None and not is_zeo_target
+        advice = "This storage has its own" if has_own else f"To copy blobs, {endpoint.blob_advice}"
         reason = "it applies only to a FileStorage without a blob directory"
         echo(f"warning: --blob-dir is ignored, because {reason}. {advice}", err=True)
 

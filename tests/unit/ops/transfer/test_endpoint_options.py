@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from contextlib import closing
+from contextlib import closing, contextmanager
 
 import pytest
+import ZEO
 import ZODB
 from raftstorage.client import ClientStorage
 from raftstorage.ops.connect.storages import open_objects
@@ -93,6 +94,35 @@ def test_a_source_with_its_own_blobs_warns_of_blob_dir(kind, origin, tmp_path, d
     output = run("import", source, "--blob-dir", tmp_path / "other", "--cluster", db_address)
     assert "warning: --blob-dir is ignored" in output
     assert read_blob(db_address, tmp_path) == b"content" and not (tmp_path / "other").exists()
+
+
+def test_the_advice_for_zeo_works(origin, tmp_path, db_address):
+    path, blobs = tmp_path / "Data.fs", tmp_path / "blobs"
+
+    @contextmanager
+    def serve():
+        (host, port), stop = ZEO.server(path=str(path), blob_dir=str(blobs), threaded=True)
+        try:
+            yield f"zeo://{host}:{port}"
+        finally:
+            stop()
+
+    with serve() as uri:
+        output = run("export", uri, "--blob-dir", blobs, "--cluster", origin, status=1)
+    assert output.count("export to its Data.fs") == 2 and "blob_dir=" not in output
+    run("export", path, "--blob-dir", blobs, "--cluster", origin)
+    with serve() as uri:
+        assert "set blob_dir=DIR" in run("import", uri, "--cluster", db_address, status=1)
+        run("import", f"{uri}?blob_dir={tmp_path}/cache", "--cluster", db_address)
+    assert read_blob(db_address, tmp_path) == b"content"
+
+
+def test_the_advice_for_a_demo_storage_works(origin, tmp_path, db_address):
+    run("export", tmp_path / "base.fs", "--blob-dir", tmp_path / "base", "--cluster", origin)
+    uri = "demo:(file://{0}/base.fs?blobstorage_dir={0}/base)/(file://{0}/changes.fs{1})"
+    assert "each inner URI" in run("import", uri.format(tmp_path, ""), "--cluster", db_address, status=1)
+    run("import", uri.format(tmp_path, f"?blobstorage_dir={tmp_path}/changes"), "--cluster", db_address)
+    assert read_blob(db_address, tmp_path) == b"content"
 
 
 #: The ways to name a missing Data.fs, each with the configuration file that it needs.
