@@ -174,13 +174,15 @@ class _Delays:
             is_data_expected = is_awaited or self.traffic.partial_bytes > 0
             self.ping.tick(self.traffic.quiet_ticks, self.traffic.excused_ticks if is_data_expected else 0)
 
-    def record_answer(self, now: float, recent_seconds: float) -> None:
-        """End the ping. The delays of the last `recent_seconds` continue to count."""
+    def record_answer(self, now: float, *, counts_earlier: bool) -> None:
+        """End the ping. Its delay continues to count. With `counts_earlier`, so do other recent delays."""
         if (ping := self.ping) is not None:
             self.ping = None
             self.silences.add(now, ping.longest_silence)
             self.baselines.add(now, ping.age if ping.age >= MIN_LATE_TICKS else ping.longest_silence)
-            self.recent = self.silences.find_longest(now - recent_seconds)
+            self.recent = ping.longest_silence
+            if counts_earlier:
+                self.recent = self.silences.find_longest(now - RECENT_SECONDS)
 
 
 class LatenessMonitor:
@@ -235,7 +237,7 @@ class LatenessMonitor:
         if (delays := self._delays.get(replica.address)) is not None:
             is_needed = self._is_needed_in_zone(replica)
             is_first_delay = delays.recent < self._limit
-            delays.record_answer(self._clock(), 0.0 if is_needed else RECENT_SECONDS)
+            delays.record_answer(self._clock(), counts_earlier=not is_needed)
             self._judge()
             if is_needed and is_first_delay and replica.is_late:  # a stall may just have ended
                 self._ping(replica, delays)

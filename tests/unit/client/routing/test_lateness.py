@@ -42,11 +42,13 @@ KINDS = [*CALLS, *BLOB_BYTES, "direct load", "page", "witness"]
 
 
 class MockLoop:
+    is_coarse = False  # whether the clock counts whole milliseconds, as uvloop's does
+
     def __init__(self):
         self.now, self._timers, self._order = 0.0, [], itertools.count()
 
     def time(self):
-        return self.now
+        return round(self.now, 3) if self.is_coarse else self.now
 
     def call_later(self, seconds, function, *arguments):
         entry = [self.now + seconds, next(self._order), lambda: function(*arguments)]
@@ -377,10 +379,14 @@ def create_zoned_client(near):
     return client
 
 
+@pytest.mark.parametrize(("round_trip", "is_clock_coarse"), [(0.001, False), (0.0001, True)])
 @pytest.mark.parametrize("stall_seconds", [0.3, 1.0])
 @pytest.mark.parametrize("kind", ["load", "direct load", "read-ahead", "small blob"])
-def test_reads_return_to_the_clients_zone_as_soon_as_a_stall_ends(kind, stall_seconds):
+def test_reads_return_to_the_clients_zone_as_soon_as_a_stall_ends(
+    kind, stall_seconds, round_trip, is_clock_coarse
+):
     client = create_zoned_client("b")
+    client.nodes["b"].round_trip, client.loop.is_coarse = round_trip, is_clock_coarse
     for _ in range(3):
         client.nodes["b"].stalls.append((client.loop.now, end := client.loop.now + stall_seconds))
         while client.loop.now < end:
