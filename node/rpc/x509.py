@@ -10,7 +10,6 @@ and is trusted in the same way, so its signature is not checked.
 from __future__ import annotations
 
 import logging
-from contextlib import suppress
 from functools import lru_cache
 from pathlib import Path
 from typing import NamedTuple
@@ -131,44 +130,39 @@ def earliest_expiry(files: TlsFiles) -> Validity:
 
     The result is cached, so do not modify it. Raises ValueError or OSError if the files cannot be read.
     """
-    return _earliest_expiry(files, files.signature())
+    chain, issuers = _read_validities(files, files.signature())
+    latest_issuer = sorted(issuers, key=lambda each: each.end)[-1:]  # one valid CA is enough
+    return min([*chain, *latest_issuer], key=lambda each: each.end)
+
+
+def count_passed_validity_bounds(files: TlsFiles, now: float) -> int:
+    """Count how often the node's certificate or one of its issuers has become valid or has expired by `now`.
+
+    While the files and this count stay the same, so does the result of verifying the node's certificate. `now` is
+    a Unix time. Returns 0 if the files cannot be read.
+    """
+    try:
+        chain, issuers = _read_validities(files, files.signature())
+    except (ValueError, OSError):
+        return 0
+    # OpenSSL versions differ in whether the second that `end` names is still valid.
+    return sum(bound < now for each in chain + issuers for bound in (each.begin, each.end, each.end + 1))
 
 
 @lru_cache(maxsize=1)
-def _earliest_expiry(files: TlsFiles, _state: object) -> Validity:
+def _read_validities(files: TlsFiles, _state: object) -> tuple[list[Validity], list[Validity]]:
+    """Return the validities of the node's certificate chain, and those of the trusted CAs that have issued it."""
     if files.certificate is None or files.key is None:
         raise ValueError("no certificate is configured")
-    own, *others = _certificates(files.certificate.read_bytes())
+    own, *intermediates = _certificates(files.certificate.read_bytes())
+    issuers: list[str] = []
     if files.password is None:  # with an encrypted key, OpenSSL would prompt for the password
         # Verify the chain instead of comparing names: a renewed CA may have the same name but a different key.
         trusted = _certificates(files.ca.read_bytes())
         certificate, key = str(files.certificate), str(files.key)
         issuers = [each for each in trusted if verify_in_memory(each, certificate, key) in ("", *VALIDITY_ERRORS)]
-        others += sorted(issuers, key=lambda each: validity(each).end)[-1:]  # one valid CA is enough
-    found = [validity(own), *(validity(each, is_ca=True) for each in others)]
-    return min(found, key=lambda each: each.end)
-
-
-def count_passed_validity_bounds(files: TlsFiles, now: float) -> int:
-    """Count how often a certificate in `files` has become valid or has expired by the Unix time `now`.
-
-    While the files and this count stay the same, so does the result of verifying the node's certificate.
-    """
-    return sum(bound < now for bound in _list_validity_bounds(files, files.signature()))
-
-
-@lru_cache(maxsize=1)
-def _list_validity_bounds(files: TlsFiles, _state: object) -> tuple[float, ...]:
-    """Return the starts and ends of the certificates' validity. Skips unreadable files and certificates."""
-    bounds: list[float] = []
-    for path in filter(None, (files.certificate, files.ca)):
-        with suppress(OSError):
-            for certificate in pem_blocks(path.read_bytes(), "CERTIFICATE"):
-                with suppress(ValueError):
-                    found = validity(certificate)
-                    # OpenSSL versions differ in whether the second that `end` names is still valid.
-                    bounds += found.begin, found.end, found.end + 1
-    return tuple(bounds)
+    chain = [validity(own), *(validity(each, is_ca=True) for each in intermediates)]
+    return chain, [validity(each, is_ca=True) for each in issuers]
 
 
 def _certificates(content: bytes) -> list[str]:

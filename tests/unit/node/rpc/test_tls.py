@@ -40,7 +40,7 @@ def test_an_unintentionally_exposed_port_is_reported(
 @pytest.mark.parametrize(
     ("begins", "ends", "ca_ends", "reverify_seconds", "is_verified_again"),
     [
-        pytest.param(-1, 30, 30, math.inf, False, id="nothing changes"),
+        pytest.param(-1, 30, 30, math.inf, False, id="only an unrelated CA expires"),
         pytest.param(-1, 1, 30, math.inf, True, id="the certificate expires"),
         pytest.param(1, 30, 30, math.inf, True, id="the certificate becomes valid"),
         pytest.param(-1, 30, 1, math.inf, True, id="the CA expires"),
@@ -55,7 +55,8 @@ def test_status_verifies_unchanged_files_again_only_if_the_result_may_differ(
     clock.time.return_value = time.time()
     monkeypatch.setattr("raftstorage.node.rpc.tls.time", clock)
     monkeypatch.setattr("raftstorage.node.rpc.tls.REVERIFY_SECONDS", reverify_seconds)
-    directory = Authority(ends=ca_ends).issue(tmp_path, "peer", begins=begins, ends=ends)
+    issuer, unrelated = Authority(ends=ca_ends), Authority("Unrelated", ends=1)
+    directory = issuer.issue(tmp_path, "peer", begins=begins, ends=ends, trusts=(issuer, unrelated))
     security = Security(TlsFiles.from_directory(directory), host="localhost", has_peers=True)
     monkeypatch.setattr("raftstorage.proto.transport.tls.verify_in_memory", handshake)
     assert len(security.problems()) == (begins > 0) and not handshake.called
