@@ -63,7 +63,7 @@ def _reverse_files(items: list[pytest.Item]) -> list[pytest.Item]:
     """Reverse the order of the files, but not of the tests in a file, which may share a cluster.
 
     A test that fails after a certain other file then fails in either the usual order or the reverse order,
-    provided that one process runs both files.
+    if the same process runs both files.
     """
     files: dict[Path, list[pytest.Item]] = {}
     for item in items:

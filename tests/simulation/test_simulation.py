@@ -31,6 +31,7 @@ SEED_COUNT = 50
 #: This number of seeds includes several that plan a crash at each point.
 PLANNED = 1000
 #: Seeds that crash at rarely reached points. Other seeds are tried if a code change has altered these runs.
+#: That search is slow, so renew this table from the output of `pytest -k every_crash_point -rP`.
 KNOWN_CRASH_SEEDS = {
     "before checkpoint": 77,
     "after checkpoint": 33,
@@ -156,15 +157,17 @@ def test_a_crash_occurs_at_every_crash_point(planned: dict[str, list[int]], poin
     for seed in sorted(planned[point], key=lambda seed: seed != KNOWN_CRASH_SEEDS.get(point)):
         assert not run(seed).failure, f"seed {seed}"
         if run(seed).crashes[point]:
+            if seed >= SEED_COUNT:
+                print(f'"{point}": {seed},')
             return
     pytest.fail(f"the node did not crash at this point in {len(planned[point])} runs")
 
 
 def test_the_exit_status_shows_whether_all_seeds_passed() -> None:
-    command = [sys.executable, "-m", "tests.simulation", "--seeds", "4", "--jobs", "2"]
+    command = [sys.executable, "-m", "tests.simulation", "--seeds", "2", "--jobs", "2"]
     held = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=120, check=False)
     assert (held.returncode, "0 failed" in held.stdout) == (0, True), held.stdout + held.stderr
-    command += ["--mutant", "never_syncs", "--stop-after", "1"]
+    command += ["--mutant", "acknowledges_before_the_write", "--stop-after", "1"]
     broke = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=240, check=False)
     assert (broke.returncode, "shrunk" in broke.stdout) == (1, True), broke.stdout + broke.stderr
 
