@@ -1,4 +1,4 @@
-"""Reports a machine that holds so many voters that its loss would stop writes. Does no I/O."""
+"""Reports a machine whose loss would leave no majority of the voters. Does no I/O."""
 
 from __future__ import annotations
 
