@@ -9,13 +9,15 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+from raftstorage.client.cluster.catalog import Catalog
+from raftstorage.proto.transport.tls import client_access
 from ZODB.blob import Blob
 
 from tests.kubernetes import images, manual
 from tests.kubernetes.api import Object
 from tests.kubernetes.features import OFFLOADED_BYTES
 from tests.kubernetes.machine import eventually
-from tests.kubernetes.recovery import backup_values, wait_for_backup
+from tests.kubernetes.recovery import backup_values
 from tests.kubernetes.release import SMALL, Release, is_ready, report
 from tests.kubernetes.workers import Worker, Workers, three_machines
 
@@ -173,7 +175,10 @@ class Rollouts:
         with release.root(blob_dir=tempfile.mkdtemp(dir=release.directory)) as root:
             root[os.urandom(8).hex()] = Blob(os.urandom(BLOB_BYTES))
         eventually(lambda: release.metric(pod, OFFLOADED_BYTES) >= expected, "the offloader")
-        wait_for_backup(release)
+        # Compare with a fixed tid, because the backup never has the latest commit of a running writer.
+        catalog = Catalog(release.service(), client_access(release.directory / "certs/reader"))
+        tid = catalog.list().databases[0].last_tid
+        eventually(lambda: any(each.tid >= tid for each in catalog.list().databases[0].copies), "the backup")
 
     def _find_first_machine(self) -> Worker:
         return self._workers[self.release.pods()[self._first]["spec"]["nodeName"]]
