@@ -59,7 +59,7 @@ def prepare(release: Release, values: dict[str, object]) -> None:
 
 def finish(release: Release) -> None:
     """Type step 3, and wait until the new backup works."""
-    release.sh(manual.block("until kubectl wait", RELEASE=release.name))
+    release.sh(manual.block("until kubectl wait --for", RELEASE=release.name))
     wait_for_service(release)
     wait_for_backup(release)
     eventually(lambda: release.status().startswith("healthy"), "a healthy status")
