@@ -379,11 +379,21 @@ class WriteHandlers:
         is_open = self._driver.engine.fragments.open_sequence is not None
         return is_open and not self._coordinator.fragment_writer.queue
 
+    @property
+    def _has_undecided_fragments(self) -> bool:
+        """Whether the log may have fragments of a transaction that is neither committed nor aborted yet.
+
+        Uploads must not expire meanwhile. An expiry keeps the chunks of an upload that a fragment has claimed,
+        and nothing would delete those chunks if the transaction then failed.
+        """
+        writer = self._coordinator.fragment_writer
+        return bool(writer.queue or writer.unapplied) or self._driver.engine.fragments.open_sequence is not None
+
     def tick(self, now: float) -> None:
         self._assembler.tick(now)
         if self._driver.is_ready_leader:
             with self._guard():
-                if self._limits.expires_uploads:
+                if self._limits.expires_uploads and not self._has_undecided_fragments:
                     self.uploads.tick(now)
                 self._clean_orphaned_fragments()
         self.schedule_work()
