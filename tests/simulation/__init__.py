@@ -12,7 +12,7 @@ This list says what each stand-in replaces, and which test modules cover the rea
   Replaces: RocksDB and batch boundaries.
   Tests: `test_rocksdb`, `test_databases_model`.
 - `SimBlobFiles`
-  Replaces: Hard-linked blobs, without advance links or adopted files.
+  Replaces: Hard-linked blobs, without advance links.
   Tests: `test_blob_files`, `test_chunk_store`, `test_service_blob_files`.
 - `SimFiles`, `ModelDisk`
   Replaces: System calls.

@@ -18,7 +18,7 @@ BlobFileContents = dict[str, bytes]
 class SimBlobFiles(NoBlobFiles):
     """Blob files that are linked from `log`. Checkpoints are written to `disk`.
 
-    Adopting whole files is not simulated, because only an embedded database does that.
+    Only an embedded database adopts whole files. `add_file` stands in for the link that it makes.
     """
 
     def __init__(self, log: SimFiles, disk: ModelDisk, point: Callable[[str], None]) -> None:
@@ -36,6 +36,13 @@ class SimBlobFiles(NoBlobFiles):
             self._files[source.name] = self._log.linked(source.path)
             self._point("after link")
         return True
+
+    def add_file(self, name: str, content: bytes) -> None:
+        self._files[name] = _File(bytearray(content), bytearray(content))
+
+    def register(self, name: str) -> None:
+        if name not in self._files:
+            raise FileNotFoundError(name)
 
     def read(self, name: str, offset: int, length: int) -> bytes:
         if name not in self._files:

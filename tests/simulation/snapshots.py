@@ -76,6 +76,8 @@ class NodeDisk(ModelDisk):
         self._node.crash_point("folder step")
         if self._node.files.full and step.startswith(("write", "begin", "make")):
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
+        if error := self.fails(step):
+            raise OSError(error, os.strerror(error))
         return True
 
 

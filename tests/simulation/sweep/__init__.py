@@ -1,1 +1,4 @@
-"""Sweeps of a node's procedures. `cluster` interrupts the steps that `node` reports, and `client` sends calls."""
+"""Sweeps of a node's procedures.
+
+`cluster` interrupts the steps that `node` reports, `client` sends calls, and `model` checks what the nodes store.
+"""

@@ -6,9 +6,10 @@ its event loop and in the thread that begins a transaction. See `gap_recovery.py
 
 from __future__ import annotations
 
+import itertools
 import logging
 from contextlib import ExitStack
-from functools import partial
+from functools import cache, partial
 
 import pytest
 import ZODB
@@ -16,13 +17,15 @@ from raftstorage import client
 from raftstorage.client.cluster.loop import LoopRef
 from raftstorage.client.routing.retry import Backoff
 
-from tests.support.client_lines import Breakpoint, Tracer
-from tests.support.sweeps import Event, list_plans, sample_plans
+from tests.support.client_lines import Tracer
+from tests.support.sweeps import COMMON_EVENTS, Event, Run, Step, combine, sweep
 from tests.unit.client.storage.gap_recovery import Recovery
 
 LOOP, THREAD = "event loop", "thread"
 #: Timing decides about a few lines, such as those of the periodic check of the connections.
 MIN_REACHED_SHARE = 0.9
+#: A second event comes within this many lines of the first, and in the same thread, because tracing is slow.
+MAX_LATER_STEPS = 100
 
 
 @pytest.fixture(
@@ -43,44 +46,53 @@ def start_recovery(request, monkeypatch):
         yield partial(Recovery, *request.param)
 
 
-def find_steps(start_recovery):
-    """Return the steps of a recovery that nothing interrupts, each as the thread and the point."""
-    tracers = {LOOP: Breakpoint(), THREAD: Breakpoint()}
-    with start_recovery() as recovery:
-        recovery.run(*tracers.values())
-    assert all(len(tracer.points) > 100 for tracer in tracers.values())
-    return [(where, point) for where, tracer in tracers.items() for point in tracer.points]
+@cache
+def list_choices(can_fail, injected):
+    """No event occurs twice, because the threads that the first has started may still be running."""
+    events = [event for event in COMMON_EVENTS if event not in injected]
+    return combine([event for event in events if can_fail or event is not Event.FAILURE])
 
 
-def is_possible(plan, where, point):
-    """A line fails by an asynchronous exception, which the event loop never gets."""
-    return Event.FAILURE not in plan.events or (where == THREAD and point.can_raise)
+def run_plan(recovery, plan):
+    """Return steps that follow the plan's interruptions, and whether all events have happened."""
+    pending, steps = list(plan), []
 
+    def on_line(where, point):
+        if not pending:
+            # A line fails by an asynchronous exception, which the event loop never gets.
+            choices = list_choices(where == THREAD and point.can_raise, tuple(recovery.injected))
+            steps.append(Step(f"{where}, {point.module.partition('.')[0]}", choices, (where, point)))
+            tracers[where].is_done = bool(plan) and len(steps) >= MAX_LATER_STEPS
+        elif pending[0].step.location == (where, point):
+            recovery.inject(pending.pop(0).events)
 
-def run_plan(recovery, plan, where, point):
-    """Return whether the recovery has reached the point, and the plan's events have happened."""
-    tracers = {LOOP: Breakpoint(), THREAD: Breakpoint()}
-    tracers[where] = Breakpoint(point, partial(recovery.inject, plan.events))
-    tracers[LOOP if where == THREAD else THREAD].is_done = True
+    tracers = {where: Tracer(partial(on_line, where)) for where in (LOOP, THREAD)}
+    for where, tracer in tracers.items():
+        tracer.is_done = bool(plan) and where != plan[0].step.location[0]
     recovery.run(*tracers.values())
-    return recovery.injected == list(plan.events)
+    return steps, recovery.injected == [event for each in plan for event in each.events]
 
 
-def test_an_interruption_at_any_line_breaks_no_snapshot(start_recovery, tmp_path, request):
-    first, second = find_steps(start_recovery), set(find_steps(start_recovery))
-    steps = [step for step in first if step in second]
-    plans = list_plans([f"{where}, {point.module.partition('.')[0]}" for where, point in steps])
-    plans = sample_plans([plan for plan in plans if is_possible(plan, *steps[plan.step])], request.config)
-    reached = 0
-    for number, plan in enumerate(plans):
-        try:
-            with start_recovery(tmp_path / f"{number}" if Event.RESTART in plan.events else None) as recovery:
-                reached += run_plan(recovery, plan, *steps[plan.step])
-        except BaseException as error:
-            error.add_note(f"{plan}, at {steps[plan.step][1]}")
-            raise
-    print(f"{len(steps)} steps; {reached} of {len(plans)} plans reached their step")
-    assert reached >= MIN_REACHED_SHARE * len(plans)
+def test_an_interruption_at_any_line_breaks_no_snapshot(start_recovery, tmp_path, pytestconfig):
+    def run(plan):
+        if not plan:
+            return Run(steps)
+        has_restart = any(Event.RESTART in each.events for each in plan)
+        with start_recovery(tmp_path / f"{next(numbers)}" if has_restart else None) as recovery:
+            later, is_reached = run_plan(recovery, plan)
+        return Run(steps[: plan[0].number + 1] + later, is_reached)
+
+    def find_steps():
+        with start_recovery() as recovery:
+            return run_plan(recovery, ())[0]
+
+    numbers, repeated = itertools.count(), {step.location for step in find_steps()}
+    steps = [step for step in find_steps() if step.location in repeated]
+    assert all(sum(step.kind.startswith(where) for step in steps) > 100 for where in (LOOP, THREAD))
+    result = sweep(run, pytestconfig.option, pairs=6)
+    singles, pairs = ([is_reached for plan, is_reached in result.outcomes if len(plan) == n] for n in (1, 2))
+    print(f"{len(steps)} steps; reached {sum(singles)} of {len(singles)}, and {sum(pairs)} of {len(pairs)} pairs")
+    assert sum(singles) >= MIN_REACHED_SHARE * len(singles) and any(pairs)
 
 
 def test_a_late_answer_at_one_line_is_not_saved_as_current_at_a_later_line(start_recovery):

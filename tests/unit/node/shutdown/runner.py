@@ -1,4 +1,4 @@
-"""Runs one shutdown, records its steps, and injects events at one of them."""
+"""Runs one shutdown, records its steps, and injects the events of a plan."""
 
 import asyncio
 import types
@@ -9,7 +9,7 @@ from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tids import Z64
 
 from tests.support import wire
-from tests.support.sweeps import Event
+from tests.support.sweeps import Event, Step, combine
 
 #: The kind of every step that is not a call to the disk or the store.
 WAIT = "wait"
@@ -19,12 +19,17 @@ CRASHES = ("kill", "nothing")
 RECORD_BYTES = 3000
 #: The failures that say that nothing was committed.
 REFUSALS = (pb.NOT_LEADER, pb.CONFLICT)
+#: A client commits while the shutdown waits, and only a call can fail.
+CHOICES_AT_WAIT = [
+    each for each in combine([Event.COMMIT, Event.FAILURE, Event.RESTART]) if each != (Event.FAILURE,)
+]
+CHOICES_AT_CALL = combine([Event.FAILURE, Event.RESTART])
 #: A slow call returns once the shutdown has taken no step during this many turns of the event loop.
 STALL_TURNS, TURN_SECONDS = 10, 0.001
 
 
 class Ledger:
-    """What a client knows about its commits, which all change one object."""
+    """What a client knows about its commits, which all change one object. A blob is its record's first byte."""
 
     def __init__(self):
         self.acknowledged = {}  # data by tid
@@ -44,8 +49,11 @@ class Ledger:
             elif event.failure.reason in REFUSALS:
                 self.not_refused.remove(data)
 
-        change = pb.NewRecord(oid=Z64, base_serial=max(self.acknowledged, default=Z64), data=data)
-        response = node.call(commit=wire.commit(records=[change]))
+        chunk = wire.chunk(data[:1])
+        blob = pb.Blob(upload_id=chunk.upload_id, size=len(chunk.data), crc32c=chunk.crc32c)
+        change = pb.NewRecord(oid=Z64, base_serial=max(self.acknowledged, default=Z64), data=data, blob=blob)
+        carried = {"blob_ids": [chunk.upload_id], "blob_data": chunk.data}
+        response = node.call(commit=wire.commit(records=[change]) | carried)
         response.add_done_callback(record)
         return response
 
@@ -61,8 +69,8 @@ class Failure(NamedTuple):
 class Outcome(NamedTuple):
     """The state at the end of the process. `images` has what survives each of CRASHES."""
 
-    steps: list[str]
-    failure: Failure | None
+    steps: list[Step]
+    failures: list[Failure]
     errors: list[BaseException]
     was_killed: bool
     is_flushed: bool
@@ -93,20 +101,21 @@ def _follow_waits(coroutine, after_wait):
 
 
 class Shutdown:
-    """The shutdown of a new node on `machine`, with `events` at the last of the steps in `path`.
+    """The shutdown of a new node on `machine`, with the interruptions of `plan`.
 
     A failure hits the next call to the disk or the store, and a commit is sent after the next wait.
-
-    Attributes:
-        pending: The events that have not happened yet.
     """
 
-    def __init__(self, node_class, machine, path=(), events=()):
-        self.machine, self.ledger, self.pending = machine, Ledger(), list(events)
+    def __init__(self, node_class, machine, plan):
+        self.machine, self.ledger = machine, Ledger()
         self.node = node_class(machine.directory, self._record_fatal_error)
-        self._path, self._steps, self._errors = list(path), [], []
-        self._is_due = self._fails_next_call = False
-        self._failure = self._outcome = None
+        self._plan, self._due_events = list(plan), []
+        self._steps, self._errors, self._failures = [], [], []
+        self._fails_next_call, self._outcome = False, None
+
+    @property
+    def has_injected_all(self):
+        return not (self._plan or self._due_events)
 
     async def start_node(self):
         await self.node.start()
@@ -136,14 +145,16 @@ class Shutdown:
                 self.machine.resume()
 
     def _begin_step(self, kind):
-        self._steps.append(kind)
         # Count only the steps of one kind, because the order between threads can vary.
-        self._is_due |= self._path[-1:] == [kind] and self._steps.count(kind) == self._path.count(kind)
+        occurrence = sum(step.kind == kind for step in self._steps)
+        self._steps.append(step := Step(kind, CHOICES_AT_WAIT if kind == WAIT else CHOICES_AT_CALL, occurrence))
+        if self._plan and self._plan[0].step == step:
+            self._due_events += self._plan.pop(0).events
         self._fails_next_call |= self._take_event(Event.FAILURE)
         self._restart_if_due()
 
     def _take_event(self, event):
-        return self._is_due and self.pending[:1] == [event] and bool(self.pending.pop(0))
+        return self._due_events[:1] == [event] and bool(self._due_events.pop(0))
 
     def _restart_if_due(self):
         if self._take_event(Event.RESTART):
@@ -160,7 +171,7 @@ class Shutdown:
         self._begin_step(name)
         fails, self._fails_next_call = self._fails_next_call, False
         if fails:
-            self._failure = Failure(name, len(self._steps) - 1, self.machine.is_flushed)
+            self._failures.append(Failure(name, len(self._steps) - 1, self.machine.is_flushed))
         return fails
 
     def _record_fatal_error(self, error):
@@ -173,7 +184,7 @@ class Shutdown:
         with self.machine.lock:
             self._outcome = self._outcome or Outcome(
                 list(self._steps),
-                self._failure,
+                list(self._failures),
                 list(self._errors),
                 was_killed,
                 self.machine.is_flushed,

@@ -2,7 +2,8 @@
 
 The steps are the waits of `stop`, and the calls to the disk and the store from any thread. Whatever happens there:
 
-- The node starts again after a kill or a power cut. It has every acknowledged commit, and no refused one.
+- The node starts again after a kill or a power cut. It has every acknowledged commit with its blob, and no
+  refused commit.
 - A failed sync or flush is not retried. It is reported, unless everything was flushed before.
 - Nothing else is reported as an error, and a shutdown that reports no error has finished all its writes.
 
@@ -10,6 +11,7 @@ The nodes have no peers, which could make up for a loss. So there is no change o
 """
 
 import asyncio
+import itertools
 from collections.abc import Callable
 from typing import NamedTuple
 
@@ -18,7 +20,7 @@ from raftstorage.node.embedded import log_writer
 from raftstorage.node.embedded import node as embedded
 from raftstorage.proto import storage_pb2 as pb
 
-from tests.support.sweeps import Event, list_plans, sample_plans
+from tests.support.sweeps import Run, sweep
 from tests.unit.node.shutdown.machine import FLUSH, Machine
 from tests.unit.node.shutdown.nodes import Embedded, Standalone
 from tests.unit.node.shutdown.runner import WAIT, Shutdown, poll
@@ -73,44 +75,44 @@ async def shut_down(scenario, shutdown):
 async def read_commits(node):
     await node.start()
     page = (await node.call(read_transactions=pb.ReadTransactions())).transactions
+    for each in page.transactions:
+        (record,) = each.records
+        blob = (await node.call(load_blob=pb.LoadBlob(oid=record.oid, serial=each.tid))).blob_data
+        assert blob.data == record.data[:1], "a blob is lost"
     await node.stop()
     return {each.tid: each.records[0].data for each in page.transactions}
 
 
 def check_errors(outcome):
-    failure = outcome.failure
-    if failure is None:
-        assert not outcome.errors
-    elif failure.call.startswith((SYNC, FLUSH)):
-        assert failure.call not in outcome.steps[failure.step + 1 :], "a failed sync was retried"
+    assert outcome.failures or not outcome.errors
+    for failure in outcome.failures:
+        if failure.call.startswith((SYNC, FLUSH)):
+            later = [step.kind for step in outcome.steps[failure.step + 1 :]]
+            assert failure.call not in later, "a failed sync was retried"
     if not (outcome.errors or outcome.was_killed):
         assert outcome.is_flushed, "the shutdown succeeded without a flush"
         assert not outcome.has_running_call, "the shutdown did not wait for a call to the disk or the store"
-        assert failure is None or failure.was_flushed, "a failure was not reported"
+        assert all(failure.was_flushed for failure in outcome.failures), "a failure was not reported"
 
 
 def run(work):
     return asyncio.run(asyncio.wait_for(work, TIMEOUT_SECONDS))
 
 
-def run_and_check(scenario, directory, path=(), events=()):
-    """Stop a new node, start it again after each kind of crash, and return the steps of its shutdown."""
+def run_and_check(scenario, directory, plan):
+    """Stop a new node, and start it again after each kind of crash. The outcome is whether all events occurred."""
     with Machine(directory) as machine:
-        shutdown = Shutdown(scenario.node_class, machine, path, events)
+        shutdown = Shutdown(scenario.node_class, machine, plan)
         outcome = run(shut_down(scenario, shutdown))
-    assert not shutdown.pending, f"an event has not happened: {outcome.steps}"
+    # After an interruption, the order of the threads decides whether a later step occurs.
+    assert shutdown.has_injected_all or len(plan) > 1, f"an event has not happened: {outcome.steps}"
     check_errors(outcome)
     for image in outcome.images:
         with Machine(directory, image):
             found = run(read_commits(scenario.node_class(directory, pytest.fail)))
         assert outcome.acknowledged.items() <= found.items(), "an acknowledged commit is lost"
         assert set(found.values()) <= shutdown.ledger.not_refused, "a refused commit was applied"
-    return outcome.steps
-
-
-def is_applicable(plan):
-    """Return whether the plan is possible. A client commits while the shutdown waits, and only a call can fail."""
-    return (Event.COMMIT in plan.events) == (plan.kind == WAIT) or plan.events == (Event.RESTART,)
+    return Run(outcome.steps, shutdown.has_injected_all)
 
 
 @pytest.mark.parametrize("name", SCENARIOS)
@@ -118,9 +120,8 @@ def test_an_interrupted_shutdown_loses_no_commit_and_hides_no_failure(name, tmp_
     scenario = SCENARIOS[name]
     for constant in scenario.constants:
         monkeypatch.setattr(*constant)
-    steps = run_and_check(scenario, tmp_path / "undisturbed")
-    assert steps.count(WAIT) >= 3 and FLUSH in steps and any(step.startswith(SYNC) for step in steps)
-    plans = filter(is_applicable, list_plans(steps, (Event.COMMIT, Event.FAILURE, Event.RESTART)))
-    for number, plan in enumerate(sample_plans(list(plans), pytestconfig)):
-        print(plan)  # the last line of a failure's output
-        run_and_check(scenario, tmp_path / str(number), steps[: plan.step + 1], plan.events)
+    directories = (tmp_path / str(number) for number in itertools.count())
+    result = sweep(lambda plan: run_and_check(scenario, next(directories), plan), pytestconfig.option, pairs=6)
+    assert result.steps.count(WAIT) >= 3 and FLUSH in result.steps
+    assert any(step.startswith(SYNC) for step in result.steps)
+    assert any(has_injected_all for plan, has_injected_all in result.outcomes if len(plan) > 1)

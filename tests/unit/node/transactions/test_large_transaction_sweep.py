@@ -1,12 +1,12 @@
 """A large transaction, interrupted at each step from its first part to the removal of orphaned fragments.
 
-The promise: every node ends with exactly the acknowledged transactions, as if they had run one at a time in the
-order of their tids. No reader sees a part of the large transaction, and it fails only if it has a conflict.
+The promise: every node ends with exactly the acknowledged transactions and their blobs, as if they had run one at
+a time in the order of their tids. No reader sees a part of the large transaction, and it fails only if it has a
+conflict or its upload has expired.
 """
 
 from __future__ import annotations
 
-from functools import partial
 from typing import NamedTuple
 
 import pytest
@@ -14,17 +14,19 @@ from raftstorage.node.engine.engine import Engine
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tids import next_tid
 
-from tests.simulation.history import Committed
-from tests.simulation.pack_model import to_committed
 from tests.simulation.sweep.client import PendingCall
-from tests.simulation.sweep.cluster import PART_BYTES, Cluster, sweep
-from tests.support.sweeps import Event
-from tests.unit.node.engine.commands import everything, p64
+from tests.simulation.sweep.cluster import PART_BYTES, Cluster, Procedure, is_distinct, sweep
+from tests.simulation.sweep.model import check_blobs, check_transactions, list_blobs
+from tests.support.sweeps import COMMON_EVENTS, Event
+from tests.unit.node.engine.commands import p64
 
-FIRST, SPLIT, CHECKED, UNRELATED = map(p64, range(1, 5))
-INITIAL = dict.fromkeys((FIRST, SPLIT, CHECKED, UNRELATED), b"initial")
+FIRST, SPLIT, CHECKED = map(p64, range(1, 4))
+INITIAL = dict.fromkeys((FIRST, SPLIT, CHECKED), b"initial")
 #: The first record has a fragment of its own, and the second spans two. The read check follows in a fourth.
-LARGE = {FIRST: b"large", SPLIT: b"l" * (PART_BYTES // 2)}
+LARGE = {FIRST: b"large", SPLIT: b"l" * (PART_BYTES * 3 // 4)}
+INITIAL_BLOBS, LARGE_BLOBS = {FIRST: b"initial blob"}, {FIRST: b"large blob"}
+#: Unrelated commits create objects from this oid on.
+FIRST_UNRELATED_OID = 10
 
 
 class Rival(NamedTuple):
@@ -34,29 +36,30 @@ class Rival(NamedTuple):
     is_restored: bool
 
 
-class LargeTransaction:
+class LargeTransaction(Procedure):
+    events = (*COMMON_EVENTS, Event.EXPIRY)
+
     def __init__(self, cluster: Cluster, rival: Rival) -> None:
-        self._cluster = cluster
+        super().__init__(cluster)
         self._rival = rival
-        self._base = cluster.prepare(INITIAL)
-        self._writes: dict[PendingCall, dict[bytes, bytes]] = {}
+        cluster.upload(*INITIAL_BLOBS.values(), *LARGE_BLOBS.values(), b"abandoned")
+        self._base = cluster.prepare(INITIAL, blobs=INITIAL_BLOBS, in_parts=True)
         self._rival_call: PendingCall | None = None
 
     def start(self) -> None:
-        self._large = self._cluster.commit(LARGE, self._base, checks=[CHECKED], in_parts=True)
-        self._writes[self._large] = LARGE
+        self._large = self.cluster.commit(LARGE, self._base, blobs=LARGE_BLOBS, checks=[CHECKED], in_parts=True)
 
     def commit(self) -> PendingCall:
+        if self._rival_call is not None:
+            return self._commit_unrelated()
         if not self._rival.is_restored:  # the rival may wait for a lock, but this commit is interleaved
-            self._commit_small(UNRELATED)
+            self._commit_unrelated()
         tid = next_tid(self._base) if self._rival.is_restored else b""
-        self._rival_call = self._commit_small(self._rival.oid, tid)
+        self._rival_call = self.cluster.commit({self._rival.oid: b"rival"}, self._base, tid=tid)
         return self._rival_call
 
-    def _commit_small(self, oid: bytes, tid: bytes = b"") -> PendingCall:
-        call = self._cluster.commit({oid: b"small"}, self._base, tid=tid)
-        self._writes[call] = {oid: b"small"}
-        return call
+    def _commit_unrelated(self) -> PendingCall:
+        return self.cluster.commit({p64(FIRST_UNRELATED_OID + len(self.cluster.transactions)): b"unrelated"})
 
     def check_reads(self, engine: Engine) -> None:
         tid = engine.reader.transaction_tid(self._large.transaction_id)
@@ -65,43 +68,37 @@ class LargeTransaction:
             expected = tid or (rival_tid if oid == self._rival.oid else None) or self._base
             assert engine.reader.current_serial(oid) == expected
 
-    def check_outcome(self) -> bool | None:
-        """Return whether the large transaction has committed despite the rival, or None without a rival."""
-        self._check_responses()
-        expected = [
-            Committed(call.tid, call.transaction_id, self._writes[call]) for call in self._writes if call.tid
-        ]
-        expected.sort(key=lambda each: each.tid)
-        revisions = [oid + self._base for oid in INITIAL] + [oid + e.tid for e in expected for oid in e.records]
-        for node in self._cluster.nodes:
-            assert to_committed(everything(node.engine))[1:] == expected, node.name
-            assert [key for key, _ in node.engine.state.store.scan("records", b"")] == sorted(revisions)
-            assert node.engine.approximate_objects() == len(INITIAL)
-        return bool(self._large.tid) if self._rival_call else None
+    def check_outcome(self) -> str:
+        outcome, cluster = self._check_responses(), self.cluster
+        cluster.expire_uploads()
+        check_transactions(cluster.nodes, cluster.transactions)
+        check_blobs(cluster.nodes, list_blobs(cluster.transactions))
+        return outcome
 
-    def _check_responses(self) -> None:
+    def _check_responses(self) -> str:
         large, rival = self._large, self._rival_call
-        for call in self._writes:
+        for call, *_ in self.cluster.transactions:
             assert call.tid or call in (large, rival), call.response
+        assert large.response is not None
+        failure = large.response.failure
+        if failure.reason == pb.NO_UPLOAD and self.cluster.have_uploads_expired:
+            return "the upload expires"
         if rival is None or not rival.tid:
             assert large.tid, large.response
         elif large.tid:
             assert self._rival.oid == CHECKED and large.tid < rival.tid, "both sides of a conflict have committed"
         else:
             reason = pb.READ_CONFLICT if self._rival.oid == CHECKED else pb.CONFLICT
-            assert large.response is not None
-            assert (large.response.failure.reason, large.response.failure.oid) == (reason, self._rival.oid)
+            assert (failure.reason, failure.oid) == (reason, self._rival.oid)
+        return "no rival" if rival is None else "the rival loses" if large.tid else "the rival wins"
 
 
 class FailingTransaction(LargeTransaction):
     """The rival is in the log from the start, so the steps include the abort and the removal of the fragments."""
 
     def start(self) -> None:
-        super().commit()
+        self.commit()
         super().start()
-
-    def commit(self) -> PendingCall:
-        return self._commit_small(UNRELATED)
 
 
 @pytest.mark.parametrize(
@@ -115,14 +112,36 @@ class FailingTransaction(LargeTransaction):
     ],
 )
 def test_a_large_transaction_is_atomic_and_serializable(rival: Rival, pytestconfig: pytest.Config) -> None:
-    steps, outcomes = sweep(
-        partial(LargeTransaction, rival=rival), pytestconfig, Event.COMMIT if rival.is_restored else None
+    result = sweep(
+        LargeTransaction,
+        pytestconfig.option,
+        arguments=[rival],
+        pairs=6 if rival.is_restored else 20,
+        is_in_ci=lambda each: is_distinct(each) and (each.events[0] is Event.COMMIT or not rival.is_restored),
     )
-    assert len(steps) > 50 and len(set(steps)) > 20
-    assert outcomes >= {True, False}, "each side must win sometimes"
+    assert len(result.steps) > 50 and len(set(result.steps)) > 20 and result.list_interrupted_recoveries()
+    assert result.distinct_outcomes >= {"the rival wins", "the rival loses"}
+    assert rival.is_restored or "the upload expires" in result.distinct_outcomes
+
+
+def test_a_large_transaction_with_the_ordinary_window_is_atomic(pytestconfig: pytest.Config) -> None:
+    result = sweep(
+        LargeTransaction,
+        pytestconfig.option,
+        is_shrunk=False,
+        arguments=[Rival(FIRST, is_restored=True)],
+        pairs=5,
+        is_in_ci=lambda each: is_distinct(each) and each.events == (Event.COMMIT,),
+    )
+    assert result.distinct_outcomes >= {"the rival wins", "the rival loses"}
 
 
 def test_a_large_transaction_with_a_conflict_leaves_nothing(pytestconfig: pytest.Config) -> None:
-    create = partial(FailingTransaction, rival=Rival(CHECKED, is_restored=True))
-    steps, outcomes = sweep(create, pytestconfig, None if pytestconfig.option.thorough else Event.RESTART)
-    assert len(steps) > 50 and False in outcomes
+    result = sweep(
+        FailingTransaction,
+        pytestconfig.option,
+        arguments=[Rival(CHECKED, is_restored=True)],
+        pairs=6,
+        is_in_ci=lambda each: is_distinct(each) and each.events in ((Event.RESTART,), (Event.EXPIRY,)),
+    )
+    assert len(result.steps) > 50 and "the rival wins" in result.distinct_outcomes

@@ -14,7 +14,7 @@ import multiprocessing
 
 import pytest
 
-from tests.support.sweeps import INTERRUPTIONS, Event, list_plans, sample_plans
+from tests.support.sweeps import Event, sweep
 from tests.unit.ops.backups.in_place_sweep.process import STORE_STEP, WRITER_STEP
 from tests.unit.ops.backups.in_place_sweep.scenario import NAMED, Scenario, run_plan
 
@@ -28,52 +28,33 @@ SCENARIOS = [
 SITUATIONS = {
     (Event.COMMIT,): {"commit passes", "commit is held"},
     (Event.FAILURE,): {"failed and unchanged", "unknown and restored"},
-    (Event.RESTART,): {"killed and unchanged"},
     (Event.NEW_LEADER,): {"leader dies"},
     (Event.FAILURE, Event.COMMIT): {"commit passes"},
     (Event.COMMIT, Event.RESTART): {"commit passes", "killed and unchanged"},
 }
 
 
-@pytest.fixture(scope="module")
-def run(pytestconfig):
-    """Run in a separate process, because a run patches client modules that threads of other tests may use."""
+def is_in_ci(interruption):
+    """CI commits at each kind of step, fails each kind of store call, and interrupts each kind of write.
+
+    It restarts only after a commit, or as the second event of a pair.
+    """
+    kind, events = interruption.step.kind, interruption.events
+    if kind.startswith(WRITER_STEP):
+        return events != (Event.RESTART,)
+    return events == (Event.COMMIT,) or (kind.startswith(STORE_STEP) and events == (Event.FAILURE,))
+
+
+@pytest.mark.parametrize("scenario", SCENARIOS)
+def test_a_restore_is_exact_or_changes_nothing(scenario, pytestconfig):
+    options = pytestconfig.option
+    # Use a separate process, because a run patches client modules that threads of other tests may use.
     with multiprocessing.get_context("spawn").Pool(1) as pool:
-        yield lambda scenario, plan=None: pool.apply(run_plan, (scenario, pytestconfig.option.seed, plan))
-
-
-@pytest.fixture(scope="module", params=SCENARIOS)
-def scenario(request):
-    return request.param
-
-
-@pytest.fixture(scope="module")
-def steps(run, scenario):
-    steps, _, failure = run(scenario)
-    assert not failure
-    assert len(steps) >= 20 * len(scenario.databases)
-    assert all(any(kind.startswith(each) for kind in steps) for each in (STORE_STEP, WRITER_STEP))
-    return steps
-
-
-def is_in_ci(plan):
-    """CI commits at each kind of step, fails each kind of store call, and interrupts each kind of write."""
-    is_store_failure = plan.kind.startswith(STORE_STEP) and plan.events == (Event.FAILURE,)
-    return plan.events == (Event.COMMIT,) or is_store_failure or plan.kind.startswith(WRITER_STEP)
-
-
-def make_parameter(events):
-    """Return the test parameter for `events`. CI restarts only after a commit."""
-    marks = [pytest.mark.thorough] if events == (Event.RESTART,) else []
-    return pytest.param(events, id="_then_".join(each.name for each in events), marks=marks)
-
-
-@pytest.mark.parametrize("events", [make_parameter(each) for each in INTERRUPTIONS])
-def test_a_restore_is_exact_or_changes_nothing(run, scenario, steps, events, pytestconfig):
-    situations = set()
-    for plan in sample_plans(list_plans(steps), pytestconfig):
-        if plan.events == events and (pytestconfig.option.thorough or is_in_ci(plan)):
-            outcome = run(scenario, plan)
-            assert not outcome.failure, f"{plan}: {outcome.failure}"
-            situations |= outcome.situations
-    assert situations >= SITUATIONS[events]
+        result = sweep(
+            lambda plan: pool.apply(run_plan, (scenario, options.seed, plan)), options, pairs=8, is_in_ci=is_in_ci
+        )
+    assert len(result.steps) >= 20 * len(scenario.databases)
+    assert all(any(kind.startswith(each) for kind in result.steps) for each in (STORE_STEP, WRITER_STEP))
+    for events, expected in SITUATIONS.items():
+        situations = [found for plan, found in result.outcomes if [each.events for each in plan] == [events]]
+        assert frozenset().union(*situations) >= expected, events

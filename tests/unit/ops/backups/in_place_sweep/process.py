@@ -1,4 +1,4 @@
-"""An in-place restore as a simulated process, which finds its own steps and can be frozen at one of them."""
+"""An in-place restore as a simulated process, which finds its own steps and can be frozen at any of them."""
 
 from raftstorage.client.backup.archive import Archive
 from raftstorage.client.backup.stores import BackupError, DirectoryStore, Unavailable
@@ -20,27 +20,32 @@ STORE_STEP, WRITER_STEP = "store: ", "writer: "
 class RestoreProcess:
     """Restores each database from its directory in `backups`. A step is a request to a node or a call to a store.
 
+    The process freezes if `on_step(kind)` returns events, with its request already on the way.
+
     Attributes:
-        steps: The kinds of the steps so far.
-        frozen: Set when the process freezes at step number `freeze_at`, with its request already on the way.
-        ended: Set when the restore has returned `tid`, has raised `error`, or was killed.
+        has_ended: Whether the restore has returned `tid`, has raised `error`, or was killed.
         fails_store_call: Set this while the process is frozen, to fail the store's call that is in progress.
     """
 
-    def __init__(self, name, programs, cluster, backups, confirm=lambda plans: True, freeze_at=None):
-        self.name, self.steps = name, []
-        self.frozen, self.ended = threads.Event(), threads.Event()
+    def __init__(self, name, programs, cluster, backups, confirm, on_step):
+        self.name, self.has_ended = name, False
         self.tid = self.error = None
         self.fails_store_call = False
-        self._cluster, self._freeze_at = cluster, freeze_at
+        self._cluster, self._on_step = cluster, on_step
+        self._events, self._waiting = [], threads.WaitQueue()
         self._program = programs.start(name, cluster, lambda: self._run(backups, confirm))
+
+    def wait_for_events(self):
+        """Wait until the process freezes, and return the step's kind and events. Returns None after the end."""
+        self._waiting.until(lambda: self._events or self.has_ended)
+        return self._events.pop(0) if self._events and not self.has_ended else None
 
     def resume(self):
         self._program.loop.paused = False
 
     def kill(self):
         self._program.end()
-        self.ended.set()
+        self.has_ended = True
 
     def _run(self, backups, confirm):
         pairs = []
@@ -59,7 +64,8 @@ class RestoreProcess:
             self.tid = restore_in_place(pairs, confirm).tid
         except (BackupError, ClusterError) as error:
             self.error = error
-        self.ended.set()
+        self.has_ended = True
+        self._waiting.wake()
         threads.Event().wait()  # an exit would end a hold that the restore has not released
 
     def _on_store_call(self, method):
@@ -68,15 +74,16 @@ class RestoreProcess:
         is_frozen = self._record_step(STORE_STEP + method)
         threads.sleep(STORE_LATENCY_SECONDS)
         if is_frozen and self.fails_store_call:
+            self.fails_store_call = False
             raise Unavailable("the store does not respond")
 
     def _record_step(self, kind):
         """Record a step, and return whether the process freezes at it."""
-        self.steps.append(kind)
-        if len(self.steps) - 1 != self._freeze_at:
+        if self.has_ended or not (events := self._on_step(kind)):
             return False
         self._program.loop.paused = True
-        self.frozen.set()
+        self._events.append((kind, events))
+        self._waiting.wake()
         return True
 
 

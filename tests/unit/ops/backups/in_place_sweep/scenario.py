@@ -1,5 +1,6 @@
 """One run: create a history, restore its first state with one plan's interruptions, and check the promises."""
 
+import itertools
 import tempfile
 from contextlib import ExitStack
 from pathlib import Path
@@ -14,12 +15,15 @@ from raftstorage.ops.backups.writer import back_up
 from tests.simulation.sites import threads
 from tests.simulation.sites.programs import Programs
 from tests.simulation.world import Violation, World
-from tests.support.sweeps import Event
+from tests.support.sweeps import COMMON_EVENTS, Event, Step, StepRecorder, combine
 from tests.unit.ops.backups.in_place_sweep.cluster import SimCluster
 from tests.unit.ops.backups.in_place_sweep.model import SAVED, Application
 from tests.unit.ops.backups.in_place_sweep.process import STORE_STEP, RestoreProcess
 
 NAMED = "shop"
+CHOICES = combine(COMMON_EVENTS)
+#: A killed leader stays down for longer than an election.
+DOWNTIME_SECONDS = 3.0
 MAX_RUN_SECONDS = 120.0
 #: Enough time for a request or a commit, unless a hold delays it.
 SETTLE_SECONDS = 0.4
@@ -33,17 +37,9 @@ class Scenario(NamedTuple):
     packs: bool
 
 
-class Outcome(NamedTuple):
-    """The steps of the interrupted restore, the situations that have occurred, and the broken promise if any."""
-
-    steps: list[str]
-    situations: set[str]
-    failure: str
-
-
-def run_plan(scenario, seed, plan=None):
-    """Run the scenario in a new simulation. Up to the plan's step, all runs with one seed are identical."""
-    world, failure = World(f"in place {seed}"), ""
+def run_plan(scenario, seed, plan):
+    """Run the scenario in a new simulation. The outcome is the set of the situations that have occurred."""
+    world = World(f"in place {seed}")
     cluster = SimCluster(world)
     programs = Programs(world, [cluster])
     with ExitStack() as stack:
@@ -53,47 +49,53 @@ def run_plan(scenario, seed, plan=None):
         stack.enter_context(programs.in_simulation())
         run = _Run(scenario, plan, programs, cluster, directory)
         program = programs.start("application", cluster, run.main)
-        try:
-            world.run(MAX_RUN_SECONDS, lambda: program.status is not None)
-            if program.status != 0:
-                failure = program.output[-1] if program.status else "the run never ends"
-        except Violation as violation:
-            failure = str(violation)
-        return Outcome(list(run.restore.steps) if run.restore else [], run.situations, failure)
+        world.run(MAX_RUN_SECONDS, lambda: program.status is not None)
+        _require(program.status == 0, program.output[-1] if program.status else "the run never ends")
+        return run.recorder.finish(frozenset(run.situations))
 
 
 class _Run:
     """`main` is the application's main thread, which also acts as the operator and injects the events."""
 
     def __init__(self, scenario, plan, programs, cluster, directory):
-        self._scenario, self._plan, self._programs, self._cluster = scenario, plan, programs, cluster
+        self._scenario, self._programs, self._cluster = scenario, programs, cluster
+        self._rng = programs.world.random(str([each.number for each in plan[:1]]))
         self._directory = directory
         self._backups = {name: directory / f"backup-{name}" for name in scenario.databases}
-        self._interference = None  # set when the interfering commit has ended
+        self._interferences = []  # each is set when its commit has ended
         self._may_fail = False
-        self.restore, self.situations = None, set()
+        self._restored_after = None  # the last tid before an unfinished restore that has committed
+        self.recorder, self.situations = StepRecorder(plan), set()
 
     def main(self):
         self._program = self._programs.current
         self._cluster.start([NAMED])
         self._app = Application({name: self._cluster.locate(name) for name in self._backups}, self._directory)
         self._create_history()
-        step = self._plan.step if self._plan else None
-        self.restore = RestoreProcess("restore", self._programs, self._cluster, self._backups, self._confirm, step)
-        if self._plan is not None:
-            self._interrupt()
-        self.restore.ended.wait()
-        self._cluster.network.heal()
-        if self._interference is not None:
-            self._interference.wait()
-        if self.restore.tid is None:
+        for attempt in itertools.count(1):
+            self._run_restore(attempt)
+            if self.restore.tid is not None:
+                break
             self._check_unfinished()
-            again = RestoreProcess("second restore", self._programs, self._cluster, self._backups)
-            again.ended.wait()
-            self._check_finished(again)
-        else:
-            self._check_finished(self.restore)
+        self._check_finished(self.restore)
         self._app.commit("afterwards", "changed")  # fails if a hold is left
+
+    def _run_restore(self, attempt):
+        def on_step(kind):
+            return self.recorder.begin_step(
+                Step(kind if attempt == 1 else f"{kind}, in a repeated restore", CHOICES)
+            )
+
+        self._may_fail = False
+        confirm = self._confirm if attempt == 1 else lambda plans: True
+        self.restore = RestoreProcess(
+            f"restore {attempt}", self._programs, self._cluster, self._backups, confirm, on_step
+        )
+        while interruption := self.restore.wait_for_events():
+            self._interrupt(*interruption)
+        self._cluster.network.heal()
+        for interference in self._interferences:
+            interference.wait()
 
     # ---- the application -----------------------------------------------------------------------------
 
@@ -122,38 +124,38 @@ class _Run:
 
     # ---- the events ----------------------------------------------------------------------------------
 
-    def _interrupt(self):
-        """Inject the plan's events while the restore is frozen at the plan's step."""
-        self.restore.frozen.wait()
-        _require(self.restore.steps[self._plan.step] == self._plan.kind, "the run is not repeatable")
+    def _interrupt(self, kind, events):
+        """Inject events while the restore is frozen at a step."""
         inject = {
             Event.COMMIT: self._commit,
-            Event.FAILURE: self._fail_step,
+            Event.FAILURE: lambda: self._fail_step(kind, is_lasting=events[-1] is Event.FAILURE),
             Event.RESTART: self._kill_restore,
             Event.NEW_LEADER: self._kill_leader,
         }
-        for event in self._plan.events:
+        for event in events:
             inject[event]()
         self.restore.resume()
 
     def _commit(self):
-        self._interference = self._start_thread(self._app.interfere)
-        self.situations.add("commit passes" if self._interference.wait(SETTLE_SECONDS) else "commit is held")
+        if not all(each.is_set() for each in self._interferences):
+            return  # the application is still waiting for its previous commit
+        self._interferences.append(ended := self._start_thread(self._app.interfere))
+        self.situations.add("commit passes" if ended.wait(SETTLE_SECONDS) else "commit is held")
         for name in self._backups if self._scenario.packs else ():
             self._app.pack(name)
 
-    def _fail_step(self):
+    def _fail_step(self, kind, is_lasting):
         """Fail a store's call, or lose a response with the connections and their hold.
 
-        If no event follows, the nodes stay unreachable until the restore has ended.
+        If the failure is lasting, the nodes stay unreachable until the restore has ended.
         """
-        if self._plan.kind.startswith(STORE_STEP):
+        if kind.startswith(STORE_STEP):
             self.restore.fails_store_call = self._may_fail = True
             return
         self._cluster.drop_responses(self.restore.name)
         threads.sleep(SETTLE_SECONDS)
         self._cluster.reset_connections(self.restore.name)
-        if self._plan.events[-1] is Event.FAILURE:
+        if is_lasting:
             self._may_fail = True
         else:
             self._cluster.network.heal()
@@ -165,11 +167,12 @@ class _Run:
 
     def _kill_leader(self):
         self._wait_briefly()
-        self._cluster.wait_for_leader().kill()
+        (leader := self._cluster.wait_for_leader()).kill()
+        self._programs.world.after(DOWNTIME_SECONDS, leader.start)
         self.situations.add("leader dies")
 
     def _wait_briefly(self):
-        threads.sleep(self._programs.world.random(str(self._plan)).uniform(0.0, MAX_KILL_DELAY_SECONDS))
+        threads.sleep(self._rng.uniform(0.0, MAX_KILL_DELAY_SECONDS))
 
     # ---- the promises --------------------------------------------------------------------------------
 
@@ -186,11 +189,13 @@ class _Run:
         error = self.restore.error
         _require(self._may_fail, f"the restore gives up without a reason: {error!r}")
         threads.sleep(SETTLE_SECONDS)  # a commit may be on its way
-        found, unchanged = self._app.read(), self._app.predict(restored_after=None)
+        found, unchanged = self._app.read(), self._app.predict(self._restored_after)
         ending = "killed" if error is None else "unknown" if isinstance(error, CommitOutcomeUnknown) else "failed"
         self.situations.add(f"{ending} and {'unchanged' if found == unchanged else 'restored'}")
-        restored = [] if ending == "failed" else [self._app.predict(tid) for tid in sorted(self._app.commits)[-2:]]
-        _require(found in (unchanged, *restored), f"after {error!r}: {_compare(found, unchanged)}")
+        if found != unchanged:
+            candidates = [] if ending == "failed" else sorted(self._app.commits)[-2:]
+            self._restored_after = next((tid for tid in candidates if found == self._app.predict(tid)), None)
+            _require(self._restored_after, f"after {error!r}: {_compare(found, unchanged)}")
 
 
 def _require(condition, problem):
