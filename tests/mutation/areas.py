@@ -93,13 +93,14 @@ SAFETY_AREAS = (
         "promises 1 and 6: the log, its writer, and the order of saving, sending and applying",
         Group(
             "node/wal proto/util/files",
-            "node/wal node/replica/test_log_writer proto/util/test_files node/shutdown",
+            """node/wal node/replica/test_log_writer proto/util/test_files node/shutdown
+            node/replica/test_log_compaction_sweep node/datadir/test_startup_sweep""",
         ),
         Group(
             """node/replica/apply node/replica/database node/replica/driver node/replica/log_*
             node/replica/retention node/replica/snapshots node/replica/state node/replica/waiters""",
             """node/replica node/shutdown node/service/test_storage_fatal_errors client/storage/test_joint
-            node/transactions/test_large_transaction_sweep""",
+            node/transactions/test_large_transaction_sweep node/snapshots/test_install_sweep""",
         ),
     ),
     Area(
@@ -144,7 +145,7 @@ SAFETY_AREAS = (
         Group(
             "node/service/writes/handlers",
             """node/service client/storage/test_joint node/transactions/test_large_transaction_sweep
-            ops/backups/test_in_place_sweep""",
+            ops/backups/test_in_place_sweep client/storage/test_restore_sweep""",
         ),
     ),
     Area(
@@ -191,7 +192,8 @@ SAFETY_AREAS = (
         Group(
             """node/datadir/clone_detection node/datadir/force_new_cluster node/datadir/identity
             node/datadir/startup""",
-            "node/datadir node/shutdown node/embedded/test_node_replaced_directory",
+            """node/datadir node/shutdown node/embedded/test_node_replaced_directory
+            node/snapshots/test_install_sweep""",
         ),
         Group(
             "node/membership/bootstrap node/membership/join node/membership/members node/peers/handshake",
@@ -266,8 +268,8 @@ SAFETY_AREAS = (
             node/service/reads/tier_reader""",
             """node/engine/blob_data node/engine/store/test_blob_files node/engine/test_engine_properties
             node/service/test_*blobs node/service/test_tier* node/test_node_blob_tier
-            node/transactions/test_uploads
-            node/embedded/test_service_blob_files""",
+            node/transactions/test_uploads node/transactions/test_large_transaction_sweep
+            node/embedded/test_service_blob_files node/datadir/test_startup_sweep""",
         ),
         Group("client/routing/blobs", "client/routing/test_blobs*"),
         Group("ops/tier", "ops/tier ops/test_power_cuts"),

@@ -38,10 +38,10 @@ class Point(NamedTuple):
 
 
 class Tracer:
-    """Calls `on_line` with a `Point` before each line of the client that a thread executes, until `is_done`."""
+    """Calls `on_line` with a `Point` before each line of `package` that a thread executes, until `is_done`."""
 
-    def __init__(self, on_line):
-        self._on_line = on_line
+    def __init__(self, on_line, package="raftstorage.client"):
+        self._on_line, self._package = on_line, package
         self._visits = Counter()
         self.is_done = False
 
@@ -57,10 +57,10 @@ class Tracer:
 
     def _trace(self, frame, event, _):
         module = frame.f_globals.get("__name__", "")
-        if self.is_done or not module.startswith("raftstorage.client"):
+        if self.is_done or not module.startswith(self._package):
             return None
         if event == "line":
-            location = module.removeprefix("raftstorage.client."), frame.f_code.co_qualname, frame.f_lineno
+            location = module.removeprefix(f"{self._package}."), frame.f_code.co_qualname, frame.f_lineno
             self._visits[location] += 1
             self._on_line(Point(*location, self._visits[location], frame.f_code.co_filename))
         return self._trace
