@@ -16,7 +16,7 @@ from typing import Annotated
 
 import typer
 
-from tests.e2e.hosts import entrance_scenarios, pauses  # noqa: F401 - they register their scenarios
+from tests.e2e.hosts import entrance_scenarios, failover, pauses, slow_links  # noqa: F401 - they add scenarios
 from tests.e2e.hosts.lab import Lab, Layout, Outcome, Runs, find_program
 from tests.e2e.hosts.network import find_skip_reason
 from tests.e2e.hosts.scenarios import SCENARIOS
@@ -36,12 +36,12 @@ def format_row(outcome: Outcome) -> str:
 
 
 def run_cluster(
-    directory: Path, layout: Layout, names: list[str], runs: Runs, stop: threading.Event
+    directory: Path, layout: Layout, names: list[str], runs: Runs, node_pythons: list[str], stop: threading.Event
 ) -> list[Outcome]:
     """Run scenarios on a new cluster, print a row for each, and return their outcomes."""
     directory.mkdir()
     outcomes = []
-    with Lab(directory, layout, runs=runs) as lab:
+    with Lab(directory, layout, runs=runs, node_pythons=node_pythons) as lab:
         try:
             lab.start()
             for name in names:
@@ -80,7 +80,9 @@ def main(
     runs: Annotated[
         int,
         typer.Option(
-            min=1, help="Runs of each command on each way in, per fault. Also the runs of `pauses`, up to 5."
+            min=1,
+            help="Runs of each command on each way in, per fault. Also the runs of `failover-*`, and of `pauses` "
+            "up to 5.",
         ),
     ] = 20,
     interval: Annotated[
@@ -89,6 +91,10 @@ def main(
     repeat: Annotated[
         int, typer.Option(min=1, help="Runs of each scenario. Prints the spread of the pauses.")
     ] = 1,
+    node_python: Annotated[
+        list[str] | None,
+        typer.Option(help="The nodes' interpreter, such as one with another release. Repeat it to mix releases."),
+    ] = None,
 ) -> None:
     """Inject partial failures into clusters on separate hosts, and print the pauses of writes and the alerts.
 
@@ -126,11 +132,10 @@ def main(
 
     def run(number: int) -> list[Outcome]:
         layout, names = clusters[number]
-        return (
-            []
-            if stop.is_set()
-            else run_cluster(directory / f"{number}-{names[0]}", layout, names, Runs(runs, interval), stop)
-        )
+        if stop.is_set():
+            return []
+        own = directory / f"{number}-{names[0]}"
+        return run_cluster(own, layout, names, Runs(runs, interval), node_python or [], stop)
 
     with ThreadPoolExecutor(jobs) as pool:
         outcomes = [each for found in pool.map(run, range(len(clusters))) for each in found]

@@ -15,9 +15,10 @@ import struct
 import sys
 import time
 from collections import Counter
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
+from itertools import cycle
 from pathlib import Path
 from statistics import median
 from typing import NamedTuple
@@ -95,6 +96,7 @@ class Lab(ExitStack):
     """The hosts and their processes. `begin` starts a scenario, `watch` checks it, and `finish` checks the data.
 
     `time_scale` multiplies all time limits, for a machine that is not idle. `has_peers` adds Prometheus and etcd.
+    The voters run in the interpreters `node_pythons`, which repeat if there are fewer of them.
     """
 
     def __init__(
@@ -105,10 +107,12 @@ class Lab(ExitStack):
         time_scale: float = 1,
         has_peers: bool = True,
         runs: Runs = ONE_RUN,
+        node_pythons: Sequence[str] = (),
     ) -> None:
         super().__init__()
         self.directory, self.layout, self.time_scale = directory, layout, time_scale
         self.nodes = tuple(f"n{number}" for number in range(1, layout.nodes + 1))
+        self._pythons = dict(zip(self.nodes, cycle(node_pythons), strict=False))
         self.everyone = (*self.nodes, *CLIENTS)
         outside = (*BALANCERS, *CALLERS.values()) if layout.balancers else ()
         self.hosts = Hosts((*self.everyone, OPERATOR, SITE, READ_REPLICA, *outside), directory)
@@ -215,7 +219,7 @@ class Lab(ExitStack):
             else:
                 membership = [f"--id={node[1:]}", *(f"--member={e[1:]}={e}:{PORT}" for e in self.nodes)]
             self.hosts.spawn(
-                node, node, *limit, sys.executable, "-m", "raftstorage.node",
+                node, node, *limit, self._pythons.get(node, sys.executable), "-m", "raftstorage.node",
                 f"--dir={node}/data", *membership, f"--tls=certs/{node}",
                 f"--listen={self._listen_address(PORT)}", f"--metrics=0.0.0.0:{METRICS_PORT}", *self.layout.flags,
                 variables=shim,
@@ -257,10 +261,10 @@ class Lab(ExitStack):
     def is_running(self, name: str) -> bool:
         return name in self.hosts.processes and self.hosts.processes[name].poll() is None
 
-    def run_command(self, *arguments: object) -> tuple[int, str]:
+    def run_command(self, *arguments: object, host: str = OPERATOR) -> tuple[int, str]:
         """Run `raftstorage` as the operator, and return its exit status and output."""
         variables = {"RAFTSTORAGE_URI": self.addresses, "RAFTSTORAGE_TLS": "certs/admin", "COLUMNS": 200}
-        return self.hosts.call(OPERATOR, sys.executable, "-m", "raftstorage.ops", *arguments, variables=variables)
+        return self.hosts.call(host, sys.executable, "-m", "raftstorage.ops", *arguments, variables=variables)
 
     def start_program(self, name: str, host: str, *arguments: object, way: str = LIST) -> None:
         program = sys.executable, "-m", "tests.e2e.hosts.programs", *arguments

@@ -186,9 +186,16 @@ class Hosts:
         for host, match in matches.items():
             self._add_rule(host, match)
 
-    def _add_rule(self, host: str, match: str) -> None:
+    def reject(self, host: str, others: Collection[str]) -> None:
+        """Answer the TCP packets between `host` and `others` with resets, as a port without a process does."""
+        for other in others:
+            for sender, receiver in ((host, other), (other, host)):
+                match = f"ip saddr {self.ip[sender]} tcp flags & rst == 0"
+                self._add_rule(receiver, match, "reject with tcp reset")
+
+    def _add_rule(self, host: str, match: str, verdict: str = "drop") -> None:
         self._filtered.add(host)
-        self.shell(host, f"nft 'add rule ip f in {match} drop'")
+        self.shell(host, f"nft 'add rule ip f in {match} {verdict}'")
 
     def limit(self, host: str, senders: Collection[str], mbit: float) -> None:
         """Limit the bandwidth from `senders` into `host`, with a queue of 50 ms."""

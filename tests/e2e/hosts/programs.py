@@ -20,8 +20,10 @@ import tempfile
 import threading
 import time
 import zlib
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, suppress
 from pathlib import Path
+from typing import NamedTuple
 
 import prometheus_client
 import raftstorage.client
@@ -45,6 +47,26 @@ COUNTER_COMMITS_PER_SECOND, MAX_COUNTER_THINK_SECONDS = 4, 2.0
 COMMANDS = {"status": (), "member list": (), "verify": ("--timeout", "15")}
 #: On a busy machine, a run waits for the `status` and `member list` that started this many rounds earlier.
 MAX_OPEN_ROUNDS = 2
+
+
+class Load(NamedTuple):
+    """Concurrent writers, the commits of each, and the sizes of the blobs and records that each commit adds."""
+
+    writers: int
+    commits: int
+    blobs: tuple[int, ...] = ()
+    records: tuple[int, ...] = ()
+
+
+LOADS = {
+    "photo": Load(1, 1, blobs=(3_000_000,)),
+    "photos": Load(4, 1, blobs=(2_500_000,)),
+    "small-blobs": Load(8, 3, blobs=(250_000,) * 2),  # small enough to be carried in the commit's request
+    "record-2MB": Load(1, 2, records=(2_000_000,)),
+    "record-20MB": Load(1, 1, records=(20_000_000,)),
+    "transaction-10MB": Load(1, 1, records=(50_000,) * 200),
+    "transaction-50MB": Load(1, 1, records=(50_000,) * 1000),
+}
 
 
 def open_database(name: str, **options):
@@ -138,11 +160,13 @@ def run_client(name: str, think_seconds: str) -> None:
             thread.join()
 
 
-def run_counters(name: str, count: str) -> None:
+def run_counters(name: str, count: str, think: str = "") -> None:
     """Run `count` clients until the process is killed. Each increments its own counter. Records handshakes."""
     logging.basicConfig(level=logging.INFO, format="%(asctime)s %(levelname)s %(message)s")
     clients = [f"{name}-{number}" for number in range(int(count))]
-    think_seconds = min(len(clients) / COUNTER_COMMITS_PER_SECOND, MAX_COUNTER_THINK_SECONDS)
+    think_seconds = (
+        float(think) if think else min(len(clients) / COUNTER_COMMITS_PER_SECOND, MAX_COUNTER_THINK_SECONDS)
+    )
     with closing(open_database(name)) as db:
         connection = db.open()
         for attempt in transaction.manager.attempts(20):
@@ -230,6 +254,47 @@ def commit_large(kind: str, mebibytes: str) -> dict:
     with closing(open_database(f"large-{os.getpid()}")) as db, db.transaction() as connection:
         connection.root()["spare"]["large"] = Blob(data) if kind == "blob" else PersistentMapping(data=data)
     return {"seconds": round(time.monotonic() - begin, 1)}
+
+
+def commit_load(name: str) -> None:
+    """Run one of the LOADS to its end. Each writer is a client of its own, and no commit may fail."""
+    load = LOADS[name]
+
+    def write(number):
+        with closing(open_database(f"{name}-{os.getpid()}-{number}")) as db:
+            for _ in range(load.commits):
+                with db.transaction() as connection:
+                    for size in load.blobs:
+                        connection.add(Blob(os.urandom(size)))
+                    for size in load.records:
+                        connection.add(PersistentMapping(data=os.urandom(size)))
+
+    with ThreadPoolExecutor(load.writers) as pool:
+        list(pool.map(write, range(load.writers)))
+
+
+def time_new_clients(load: str) -> dict:
+    """While a load runs, time one new client after the other until it has committed its first transaction."""
+    seconds = []
+    with ThreadPoolExecutor(1) as pool:
+        running = pool.submit(commit_load, load)
+        while not running.done():
+            begin = time.monotonic()
+            with closing(open_database(f"new-{len(seconds)}", consistency="latest")) as db:
+                with db.transaction() as connection:
+                    connection.add(PersistentMapping(count=len(connection.root())))
+                seconds.append(time.monotonic() - begin)
+        running.result()
+    return {"seconds": seconds}
+
+
+def create_file_storage(path: str, megabytes: str) -> None:
+    """Write a FileStorage with transactions of 100 kB."""
+    with closing(ZODB.DB(path)) as db:
+        for _ in range(10 * int(megabytes)):
+            with db.transaction() as connection:
+                for _ in range(10):
+                    connection.add(PersistentMapping(data=os.urandom(10_000)))
 
 
 def load_uncached(count: str) -> dict:
