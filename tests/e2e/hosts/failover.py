@@ -72,7 +72,7 @@ def time_elections(lab: Lab, name: str, fault: Callable[[str], None]) -> list[fl
 
 @scenario(measures_pauses=True)
 def failover_crash(lab):
-    """The leader is killed many times. Its peers notice at once, and do not wait for the election timeout."""
+    """The leader is killed many times. Its peers notice that, and do not wait for the election timeout."""
     start_writers(lab)
     longest = time_elections(lab, "killed leader", lambda node: lab.signal(node, signal.SIGKILL))
     outliers = sum(each > OUTLIER_SECONDS * lab.time_scale for each in longest)
