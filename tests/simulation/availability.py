@@ -24,6 +24,7 @@ from raftstorage.proto.admin_pb2 import StatusReply, StatusRequest
 from raftstorage.proto.tids import tid_to_seconds
 
 from tests.simulation.client import Refused
+from tests.simulation.evidence import SLOW_LINKS
 from tests.simulation.fault_injector import FaultInjector
 from tests.simulation.faults import Fault
 from tests.simulation.node import EPOCH, SimNode
@@ -83,6 +84,10 @@ def slow(nodes: tuple[int, ...], seconds: float) -> list[Fault]:
     return [lasting("throttle the disk of", nodes, seconds), lasting("do not cut the log of", ())]
 
 
+def slow_links(nodes: tuple[int, ...], entry_seconds: float) -> list[Fault]:
+    return [lasting(SLOW_LINKS, nodes, entry_seconds), lasting("do not cut the log of", ())]
+
+
 def wrong_clock(nodes: Callable[[Roles], tuple[int, ...]], seconds: float) -> Outage:
     return Outage(
         lambda of: [lasting("set the clock of", nodes(of), seconds)],
@@ -136,6 +141,8 @@ OUTAGES: dict[str, Outage] = {
     "leader's clock ahead": wrong_clock(lambda of: of.leader, 3e8),
     "leader's clock behind": wrong_clock(lambda of: of.leader, -18_000),
     "minority's clocks ahead": wrong_clock(lambda of: of.minority, 7200),
+    "all links slow": Outage(lambda of: slow_links((), 1.2), has_spare=True, leader_stays=True),
+    "leader's link trickles": Outage(lambda of: slow_links(of.leader, 15.0), leader_stays=False),
 }
 
 

@@ -8,6 +8,7 @@ from functools import partial
 
 from raftstorage.node.raft.types import Role
 
+from tests.simulation import evidence
 from tests.simulation.faults import LEADER, Fault
 from tests.simulation.network import Network
 from tests.simulation.node import SimNode
@@ -73,6 +74,13 @@ class FaultInjector:
                 for node in nodes:
                     self._network.max_packet_bytes[node.name] = int(fault.number)
                     self._world.after(fault.seconds, partial(self._network.max_packet_bytes.pop, node.name, 0))
+            case evidence.SLOW_LINKS:
+                for node in nodes:
+                    self._network.entry_seconds[node.name] = fault.number
+                    self._world.after(fault.seconds, partial(self._network.entry_seconds.pop, node.name, 0.0))
+            case evidence.FALSE_CRASH | evidence.FALSE_ARRIVAL:
+                for node in nodes:
+                    self._report_falsely(node, fault.kind, self._world.now + fault.seconds)
             case "slow the ticks of":  # a deposed leader then takes longer to step down
                 for node in (each for each in nodes if each.up):
                     set_tick = partial(setattr, node.driver, "tick_seconds")
@@ -132,6 +140,7 @@ class FaultInjector:
         self._cuts.clear()
         self._network.heal()
         self._network.snapshot_seconds.clear()
+        self._network.entry_seconds.clear()
         for loop in self._paused:
             loop.paused = False
         for node in self._nodes.values():
@@ -176,6 +185,16 @@ class FaultInjector:
                 loop.paused = False
 
         self._world.after(seconds, resume)
+
+    def _report_falsely(self, node: SimNode, kind: str, until: float) -> None:
+        """Give a node false evidence about its leader, and repeat that in every tick up to the time `until`."""
+        if node.loop is None or self._is_stopped:
+            return
+        is_crash = kind == evidence.FALSE_CRASH
+        self._world.counts[f"false reports of {'a crash' if is_crash else 'arriving bytes'}"] += 1
+        node.loop.call_soon(node.record_peer_gone if is_crash else node.record_partial_message, node.driver.leader)
+        if self._world.now < until:
+            self._world.after(node.tick_seconds, partial(self._report_falsely, node, kind, until))
 
     def _degrade_disk(self, node: SimNode, fault: Fault) -> None:
         if fault.kind == "fill the disk of":

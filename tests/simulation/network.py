@@ -7,6 +7,7 @@ keeps its order, stalls during a partition, and breaks when either end dies.
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
@@ -32,6 +33,10 @@ NAMES = {
 
 #: Probability that a snapshot chunk is corrupted in transit.
 CORRUPTION_CHANCE = 0.01
+#: How often a slow link advances, and shows the receiver that bytes arrive.
+SLOW_LINK_STEP_SECONDS = 0.05
+#: A peer notices within this time that a process has ended.
+MAX_EXIT_REPORT_SECONDS = 0.15
 
 
 @dataclass
@@ -54,6 +59,8 @@ class Host(Protocol):
     loop: SimLoop | None
 
     def receive(self, message: Message, status: PeerStatus) -> None: ...
+    def record_peer_gone(self, peer: int) -> None: ...
+    def record_partial_message(self, peer: int) -> None: ...
     async def serve(self, requests: AsyncIterator[pb.RequestBatch], context: Any) -> None: ...
     async def serve_snapshot(self, receiver: int, request: raft_pb.SnapshotRequest, context: Any) -> None: ...
 
@@ -74,6 +81,11 @@ class Network:
         self.has_links = False
         self.stalled_at: dict[str, float] = {}  # by node: its connections up to this time carry nothing more
         self.max_packet_bytes: dict[str, int] = {}  # by node
+        #: Whether the nodes learn that a peer's process has ended. Otherwise a proxy seems to hide that.
+        self.reports_exits = False
+        self.entry_seconds: dict[str, float] = {}  # by sending node: how long an entry occupies a slow link
+        self._slow_queues: dict[tuple[int, int], deque[tuple[Message, PeerStatus]]] = {}  # by (from, to)
+        self._exit_rng = world.random("exits")
         self._pipes: list[_Pipe] = []
 
     def delay(self) -> float:
@@ -103,6 +115,33 @@ class Network:
 
     def send(self, message: Message, status: PeerStatus) -> None:
         """Send a Raft message with the sender's status."""
+        link = message.from_node, message.to_node
+        if link in self._slow_queues:
+            self._slow_queues[link].append((message, status))
+        elif message.entries and f"n{message.from_node}" in self.entry_seconds:
+            self._slow_queues[link] = deque([(message, status)])
+            self._advance_slow_link(link, self._world.now)
+        else:
+            self._send_datagram(message, status)
+
+    def _advance_slow_link(self, link: tuple[int, int], began: float) -> None:
+        """Deliver the messages that the link has carried since `began`, and report an incomplete message."""
+        (sender, receiver), queue = link, self._slow_queues[link]
+        entry_seconds = self.entry_seconds.get(f"n{sender}", 0.0)
+        while queue and (ends := began + entry_seconds * len(queue[0][0].entries)) <= self._world.now:
+            message, status = queue.popleft()
+            self._deliver(message, encode(message), status)
+            began = ends
+        if not queue:
+            del self._slow_queues[link]
+            return
+        host = self.hosts.get(receiver)
+        if host is not None and host.loop is not None and not self.is_cut(f"n{sender}", host.name):
+            self._world.counts["true reports of arriving bytes"] += 1
+            host.loop.call_soon(host.record_partial_message, sender)
+        self._world.after(SLOW_LINK_STEP_SECONDS, partial(self._advance_slow_link, link, began))
+
+    def _send_datagram(self, message: Message, status: PeerStatus) -> None:
         rng, conditions = self._rng, self.conditions
         copies = 2 if rng.random() < conditions.repeat else 1
         wire = encode(message)
@@ -192,6 +231,17 @@ class Network:
         for pipe in list(self._pipes):
             if name in (pipe.source, pipe.target):
                 pipe.broken()
+
+    def report_exit(self, node: int) -> None:
+        """Let each peer find out that the process of `node` has ended, unless a partition is in the way."""
+
+        def report(host: Host) -> None:
+            if host.loop is not None and not self.is_cut(f"n{node}", host.name):
+                self._world.counts["true reports of a crash"] += 1
+                host.loop.call_soon(host.record_peer_gone, node)
+
+        for host in self.hosts.values() if self.reports_exits else ():
+            self._world.after(self._exit_rng.uniform(0, MAX_EXIT_REPORT_SECONDS), partial(report, host))
 
 
 class _Pipe:

@@ -391,6 +391,7 @@ class SimNode:
             self.files.lose_power()
         else:
             self.files.kill()
+            self.network.report_exit(self.id)
         self.databases.crash(self._power_rng.choice(POWER_CUTS) if power else "kill")
         self.network.on_process_exit(self.name)
         self._checker.on_died(self)
@@ -491,6 +492,12 @@ class SimNode:
             (self.disk_full_peers.add if status.disk_full else self.disk_full_peers.discard)(message.from_node)
             self.transfers.record_status(message.from_node, status)
             self.driver.receive([message])
+
+    def record_peer_gone(self, peer: int) -> None:
+        self.driver.record_peer_gone(peer)
+
+    def record_partial_message(self, peer: int) -> None:
+        self.driver.record_partial_message(peer)
 
     def is_connected(self, node: int) -> bool:
         """Return whether a message from the peer has arrived recently."""

@@ -13,6 +13,7 @@ from tests.simulation.blob_workload import CARRIED_SCENARIO, CARRIED_SHARE
 from tests.simulation.checks import ConsistencyError
 from tests.simulation.contenders import RESERVATION_SCENARIO
 from tests.simulation.crash_points import LARGE_POINTS
+from tests.simulation.evidence import EVIDENCE_SCENARIO, EVIDENCE_SHARE, draw_evidence_faults
 from tests.simulation.fault_injector import FaultInjector
 from tests.simulation.faults import MAX_CLIENTS, Fault, draw_faults, draw_pack_crashes, draw_point_crashes
 from tests.simulation.full_disk_check import fill_disks
@@ -78,6 +79,7 @@ class Plan:
     polls_barriers: bool = False  # whether such clients also run barriers between and during their transactions
     outage: str = ""  # a key of OUTAGES, which replaces the faults and the workload
     has_leader_zone: bool = False  # whether most nodes have the option --leader-zone
+    reports_exits: bool = False  # whether the nodes learn that a peer's process has ended
 
     @classmethod
     def draw(cls, seed: int | str, only: Sequence[str] = ()) -> Plan:
@@ -110,7 +112,12 @@ class Plan:
             nodes = rng.choice((3, 3, 5))
             faults = tuple(draw_faults(rng, range(1, nodes + 1), 15.0, ZONE_FAULTS))
             return cls(str(seed), nodes, 2, 15.0, 0.5, NetworkConditions(), faults, has_leader_zone=True)
-        plan = cls._draw_default_database(seed, [kind for kind in only if kind != DATABASES_SCENARIO])
+        kinds = tuple(kind for kind in only if kind not in (DATABASES_SCENARIO, EVIDENCE_SCENARIO))
+        plan = cls._draw_default_database(seed, kinds)
+        reports = World(str(seed)).random("evidence")
+        if plan.backup is None and (EVIDENCE_SCENARIO in only or (not only and reports.random() < EVIDENCE_SHARE)):
+            faults = draw_evidence_faults(reports, range(1, plan.nodes + 1), plan.seconds)
+            plan = replace(plan, faults=plan.faults + faults, reports_exits=True)
         if not only and plan.backup is None and has_leader_zone(seed):
             plan = replace(plan, has_leader_zone=True)
         if not only and plan.blobs and World(str(seed)).random("carry").random() < CARRIED_SHARE:
@@ -233,6 +240,7 @@ class Simulation:
         self.world = World(plan.seed, trace)
         self.network = Network(self.world)
         self.network.has_links = bool(plan.outage) and OUTAGES[plan.outage].has_links
+        self.network.reports_exits = plan.reports_exits
         self.checker = InvariantChecker(self.world, range(1, plan.nodes + 1))
         ids = range(1, plan.nodes + 1)
         members = {node: f"n{node}:1" for node in ids}
