@@ -173,7 +173,7 @@ class Lab(ExitStack):
             self.start_node(node)
         self.run_program("create_objects")
         if self.layout.has_far_node and self.find_leader() == self.nodes[-1]:
-            self.run_command("transfer-leader", 1)
+            self.run_command("transfer-leader", "--to", 1)
         if self.layout.has_site:
             self._start_site()
         if self.layout.balancers:
