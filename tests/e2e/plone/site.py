@@ -83,10 +83,14 @@ class Server:
 
 
 class Site:
-    """Two Plone instances in `directory`, each with its own process and blob cache."""
+    """Two Plone instances in `directory`, each with its own process and blob cache.
 
-    def __init__(self, directory: Path) -> None:
+    `programs` is the directory of Plone's commands.
+    """
+
+    def __init__(self, directory: Path, programs: Path = PROGRAMS) -> None:
         self._directory = directory
+        self._programs = programs
         self._ports = {directory / f"instance-{n}": port for n, port in enumerate(free_ports(2))}
         self._servers: list[Server] = []
         self.urls = [f"http://127.0.0.1:{port}/Plone" for port in self._ports.values()]
@@ -111,14 +115,14 @@ class Site:
         conf = next(iter(self._ports)) / "etc/zope.conf"
         environment = os.environ | OLD_STORAGE_RETRIES | {"ADMIN_PASSWORD": PASSWORD}
         with (self._directory / "create.log").open("wb") as log:
-            command = [PROGRAMS / "zconsole", "run", conf, EXAMPLE / "create_site.py"]
+            command = [self._programs / "zconsole", "run", conf, EXAMPLE / "create_site.py"]
             subprocess.run(command, env=environment, stderr=log, check=True)
 
     def start(self, uri: str | None = None) -> None:
         """Start both processes, with `uri` as RAFTSTORAGE_URI, and wait until each has served the front page."""
         environment = OLD_STORAGE_RETRIES if uri is None else DEFAULT_RETRIES | {"RAFTSTORAGE_URI": uri}
         for home, port in self._ports.items():
-            command = [PROGRAMS / "runwsgi", home / "etc/zope.ini"]
+            command = [self._programs / "runwsgi", home / "etc/zope.ini"]
             self._servers.append(Server(command, port, home / "log", environment))
         for server in self._servers:
             server.wait_serving()

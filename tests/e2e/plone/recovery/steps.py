@@ -1,0 +1,180 @@
+"""The steps that run inside Plone: `zconsole run zope.conf steps.py STEP...`, in the campaign's directory."""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import json
+import runpy
+import sys
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import Any
+from unittest import mock
+
+import transaction
+from Acquisition import aq_base
+from plone import api
+from plone.dexterity.content import ASSIGNABLE_CACHE_KEY
+from ZODB.blob import Blob
+from ZODB.Connection import Connection
+from ZODB.POSException import POSKeyError
+from zope.lifecycleevent import modified
+
+from tests.e2e.plone.recovery import content
+from tests.e2e.plone.recovery.facts import Facts, collect_facts, walk
+
+FOLDER = "/Plone/news/reports"
+EXPECTED = Path("expected.json")
+
+
+def read_facts(site: Any) -> tuple[Facts, Facts]:
+    return collect_facts(site, [site["news"], site["other"]])
+
+
+def build(app: Any) -> None:
+    site = content.create_site(app)
+    content.build_folder(site)
+    content.build_links(site)
+    for item in (*walk(site["news"]), *walk(site["other"])):
+        site.portal_catalog.reindexObject(item)  # some of the edits bypassed the catalog
+    transaction.commit()
+
+
+def delete(app: Any) -> None:
+    """Delete the folder, edit other pages, and save the facts that a recovery must lead to.
+
+    The folder must be as it was, and the other pages as they are now. The links between them must be as if the
+    same edits had been made without the deletion.
+    """
+    site = content.log_in(app)
+    earlier, _ = read_facts(site)
+    content.edit_other_pages(site)
+    _, links = read_facts(site)
+    transaction.abort()
+    site["news"].manage_delObjects(["reports"])
+    transaction.get().note("delete the folder")
+    transaction.commit()
+    content.edit_other_pages(site)
+    transaction.commit()
+    later, broken_links = read_facts(site)
+    transaction.abort()
+    assert links["/Plone/other/volto outgoing"] != broken_links["/Plone/other/volto outgoing"]
+    EXPECTED.write_text(
+        json.dumps({key: earlier[key] for key in earlier if key.startswith(FOLDER)} | later | links)
+    )
+
+
+def compare(app: Any) -> None:
+    own, links = read_facts(content.log_in(app))
+    transaction.abort()
+    expected, found = json.loads(EXPECTED.read_text()), own | links
+    wrong = [key for key in sorted({*expected, *found}) if expected.get(key) != found.get(key)]
+    assert not wrong, "".join(
+        f"\n{key}\n  expected {expected.get(key)}\n  found    {found.get(key)}" for key in wrong
+    )
+    print(f"all {len(found)} facts are as expected")
+
+
+def change(app: Any) -> None:
+    """Commit an edit and an upload, which the next copy of production must discard."""
+    picture = content.log_in(app)["news"]["reports"]["picture"]
+    picture.title, picture.image = "changed in the copy", content.make_image("white")
+    modified(picture)
+    transaction.commit()
+
+
+def run_undelete(app: Any, arguments: str) -> str:
+    """Run the script in this process, and return its report or its refusal."""
+    output = io.StringIO()
+    try:
+        with contextlib.redirect_stdout(output):
+            runpy.run_path("undelete.py")["main"](app, arguments.split())
+    except SystemExit as refusal:
+        return str(refusal)
+    finally:
+        transaction.abort()
+        vars(app.REQUEST).pop(ASSIGNABLE_CACHE_KEY, None)  # it has objects of the script's closed connection
+    return output.getvalue()
+
+
+def mock_lost_blobs() -> contextlib.AbstractContextManager[object]:
+    """Make historical blobs fail to load, as they do if their files are lost."""
+    load_state = Connection.setstate
+
+    def load_unless_blob(connection: Connection, target: Any) -> None:
+        if isinstance(target, Blob) and connection.before is not None:
+            raise POSKeyError(target._p_oid)
+        load_state(connection, target)
+
+    return mock.patch.object(Connection, "setstate", load_unless_blob)
+
+
+def check_cases(app: Any) -> None:
+    """Check the script's options and refusals, in a folder of their own."""
+    site = content.log_in(app)
+
+    def expect(arguments: str, text: str) -> None:
+        transaction.commit()
+        last = app._p_jar.db().lastTransaction()
+        output = run_undelete(app, arguments)
+        assert text in output, f"{arguments}: {output}"
+        assert (app._p_jar.db().lastTransaction() != last) == ("Committed." in output), arguments
+
+    def remove(item: Any) -> None:
+        transaction.commit()
+        api.content.delete(item, check_linkintegrity=False)
+
+    cases = content.add(site, "Folder", "cases")
+    for path in ("/news", "/Plone", "/acl_users/users"):
+        expect(f"{path} --commit", "is not below a Plone site")
+    for path in ("/Plone/never", "/Plone/other", "/Plone/portal_catalog"):
+        expect(f"{path} --commit", "the history has no deleted item")
+    expect("/Plone/never --backup missing --commit", "Nothing was changed")
+
+    content.add(cases, "Image", "page", image=content.make_image("red"))
+    transaction.commit()
+    first_existed = datetime.now(UTC).isoformat()
+    remove(cases["page"])
+    with mock.patch("importlib.metadata.version", return_value="6.10.0"):
+        expect("/Plone/cases/page --commit", "was not tested with Plone 6.10.0")
+        expect("/Plone/cases/page --allow-untested", "add --commit")
+    with mock_lost_blobs():
+        expect("/Plone/cases/page", "a file of page, which is now empty")
+
+    content.add(cases, "Document", "page")
+    expect("/Plone/cases/page --commit", "/Plone/cases/page is in use")
+    for folder in ("/Plone/missing", "/acl_users", "/Plone/portal_catalog"):
+        expect(f"/Plone/cases/page --to {folder}/page --commit", "is not a folder of the site")
+    remove(cases["page"])
+    expect("/Plone/cases/page --to /Plone/cases/second --commit", "Committed.")
+    expect(f"/Plone/cases/page --at {first_existed} --to /Plone/first --commit", "Committed.")
+    assert (site["first"].portal_type, cases["second"].portal_type) == ("Image", "Document")
+    expect("/Plone/cases/page --commit", "it is now at /Plone/cases/second")
+
+    remove(content.add(content.add(cases, "Folder", "parent"), "Document", "child"))
+    remove(cases["parent"])
+    expect("/Plone/cases/parent/child --commit", "its parent /Plone/cases/parent is deleted too")
+    expect("/Plone/cases/parent --commit", "Committed.")
+    api.content.rename(cases["parent"], "renamed")
+    expect("/Plone/cases/parent/child --commit", "/Plone/cases/renamed/child\nCommitted.")
+
+    remove(site["first"])
+    expect("/Plone/first --commit", "Committed.")
+    content.add(cases, "Document", "holder").outside = aq_base(site["first"])
+    remove(cases["holder"])
+    expect("/Plone/cases/holder --commit", "which would be duplicated")
+    remove(cases)
+    transaction.commit()
+    print("all options and refusals work")
+
+
+def check_packed(app: Any) -> None:
+    """The folder of `check_cases` was deleted before the pack, so the script must advise the backup."""
+    output = run_undelete(app, "/Plone/cases --commit")
+    assert "use --backup" in output, output
+
+
+if __name__ == "__main__":
+    for step in sys.argv[4:]:
+        globals()[step](globals()["app"])
