@@ -38,7 +38,7 @@ def log_in(app: Any) -> Any:
 
 
 def create_site(app: Any) -> Any:
-    """Create a Volto site whose pages also have Classic UI's text, so that one site covers both kinds of link."""
+    """Create a Volto site whose pages also have Classic UI's text, to cover both kinds of link."""
     app.acl_users.userFolderAddUser("admin", "admin", ["Manager"], [])
     addPloneSite(app, "Plone", extension_ids=tuple(f"{name}:default" for name in PROFILES))
     site = log_in(app)
