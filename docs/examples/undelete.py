@@ -363,7 +363,9 @@ def open_backup(live: ZODB.DB, options: argparse.Namespace) -> ZODB.DB:
         raise Refusal(str(error).rstrip(".")) from None
     if type(live.storage).__module__ == "zc.zlibstorage":
         storage = type(live.storage)(storage)
-    return ZODB.DB(storage, database_name=live.database_name, class_factory=live.classFactory)
+    db = ZODB.DB(storage, database_name=live.database_name)
+    db.classFactory = live.classFactory  # the ZODB of Plone 6.1 has no argument for this
+    return db
 
 
 def check_version() -> None:
