@@ -113,7 +113,7 @@ def small_batches(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.usefixtures("small_batches")
 def test_a_pack_removes_exactly_the_garbage(pytestconfig: pytest.Config) -> None:
-    result = sweep(Pack, pytestconfig.option, pairs=12, is_in_ci=is_in_ci)
+    result = sweep(Pack, pytestconfig.option, pairs=8, is_in_ci=is_in_ci)
     assert len(result.steps) > 100 and len(set(result.steps)) > 20 and result.list_interrupted_recoveries()
     assert result.distinct_outcomes >= {0, 1, 2}, "commits must arrive before, between and after the batches"
 

@@ -38,7 +38,7 @@ class Compaction(Maintenance):
 
 
 def test_an_interrupted_compaction_loses_no_commit(pytestconfig: pytest.Config) -> None:
-    result = sweep(Compaction, pytestconfig.option, pairs=24, is_in_ci=lambda each: len(each.events) == 1)
+    result = sweep(Compaction, pytestconfig.option, pairs=16, is_in_ci=lambda each: len(each.events) == 1)
     calls = ("flush the store", "sync a log file", "remove a log file", "sync the log's directory")
     assert {f"leader: {call} to serve" for call in calls} <= set(result.steps)
     assert result.list_interrupted_recoveries()

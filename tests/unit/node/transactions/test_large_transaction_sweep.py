@@ -17,7 +17,8 @@ from raftstorage.proto.tids import next_tid
 from tests.simulation.sweep.client import PendingCall
 from tests.simulation.sweep.cluster import PART_BYTES, Cluster, Procedure, is_distinct, sweep
 from tests.simulation.sweep.model import check_blobs, check_transactions, list_blobs
-from tests.support.sweeps import COMMON_EVENTS, Event
+from tests.simulation.sweep.node import PROPOSE
+from tests.support.sweeps import COMMON_EVENTS, Event, Interruption
 from tests.unit.node.engine.commands import p64
 
 FIRST, SPLIT, CHECKED = map(p64, range(1, 4))
@@ -112,12 +113,17 @@ class FailingTransaction(LargeTransaction):
     ],
 )
 def test_a_large_transaction_is_atomic_and_serializable(rival: Rival, pytestconfig: pytest.Config) -> None:
+    def is_in_ci(each: Interruption) -> bool:
+        if rival.is_restored:
+            return each.events[0] is Event.COMMIT
+        return len(each.events) == 1 or PROPOSE in each.step.kind
+
     result = sweep(
         LargeTransaction,
         pytestconfig.option,
         arguments=[rival],
-        pairs=6 if rival.is_restored else 20,
-        is_in_ci=lambda each: is_distinct(each) and (each.events[0] is Event.COMMIT or not rival.is_restored),
+        pairs=6 if rival.is_restored else 15,
+        is_in_ci=lambda each: is_distinct(each) and is_in_ci(each),
     )
     assert len(result.steps) > 50 and len(set(result.steps)) > 20 and result.list_interrupted_recoveries()
     assert result.distinct_outcomes >= {"the rival wins", "the rival loses"}

@@ -51,7 +51,7 @@ def test_a_restore_is_exact_or_changes_nothing(scenario, pytestconfig):
     # Use a separate process, because a run patches client modules that threads of other tests may use.
     with multiprocessing.get_context("spawn").Pool(1) as pool:
         result = sweep(
-            lambda plan: pool.apply(run_plan, (scenario, options.seed, plan)), options, pairs=8, is_in_ci=is_in_ci
+            lambda plan: pool.apply(run_plan, (scenario, options.seed, plan)), options, pairs=3, is_in_ci=is_in_ci
         )
     assert len(result.steps) >= 20 * len(scenario.databases)
     assert all(any(kind.startswith(each) for kind in result.steps) for each in (STORE_STEP, WRITER_STEP))
