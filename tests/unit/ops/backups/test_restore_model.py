@@ -51,8 +51,8 @@ def die_at(counted, step):
         return lock
 
     def release(lock, original=FileLock.release):
+        locks.remove(lock)  # a release closes the descriptor even if it fails
         original(lock)
-        locks.remove(lock)
 
     with (
         mock.patch.multiple(os, **{name: make_failing(name) for name in CHANGES}),
