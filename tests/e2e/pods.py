@@ -9,7 +9,6 @@ from __future__ import annotations
 import json
 import re
 import subprocess
-import sys
 from pathlib import Path
 from typing import Any
 
@@ -29,7 +28,7 @@ from tests.e2e.charts import (
     template,
 )
 from tests.e2e.membership import SECONDS, eventually
-from tests.support.commands import ForkedProcess
+from tests.support.commands import ForkedProcess, install_forking_command
 
 NAME = "demo-raftstorage"
 MAX_VOTERS = 7
@@ -134,7 +133,7 @@ class Pods:
         pod = task_pod(manifests, task)["spec"]
         assignments = [f"{name}={value}" for name, value in task_environment(pod, self.certificates.path).items()]
         variables = dict(each.split("=", 1) for each in self.localize(assignments, pod))
-        variables["PATH"] = f"{Path(sys.executable).parent}:/usr/bin:/bin"
+        variables["PATH"] = install_forking_command(self.directory / "commands")
         args = self.localize(command(pod), pod)
         done = subprocess.run(
             args, env=variables, cwd=self.directory, capture_output=True, text=True, timeout=5 * SECONDS
