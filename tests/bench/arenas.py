@@ -9,6 +9,9 @@ The jobs read a backup in which one blob in twenty has 3 to 12 MiB, from the moc
 30 ms added to each request. Three nodes store blobs of that size from concurrent clients, send a snapshot to a
 fourth node, and serve the blobs before and after they are offloaded.
 
+Each arena keeps memory that was freed in it, so commands limit themselves to two arenas. `backup verify` of 2,400
+blobs then peaks at 190 MiB instead of 892 MiB. Nodes set no limit, and peak at 122 MiB.
+
 A count of 0 skips a table. Requires glibc.
 """
 

@@ -4,6 +4,9 @@
 
 Clients with each `consistency` setting run alternately against three nodes. Each result is the median over the
 rounds, in microseconds per transaction.
+
+With `--seconds 0.3` on two cores, a transaction that reads a cached object takes 54 microseconds with `snapshot`,
+360 with `latest`, and 367 with `linearizable`.
 """
 
 from __future__ import annotations

@@ -6,6 +6,13 @@ The requirements, DIRECTORY, PATH, --only and --no-peers are as for `site_work`.
 of a round. Time is stretched by the factor --stretch for eight editors, and twice as much for sixteen: see
 `core_editor`. A busy machine needs a larger factor.
 
+After every step of a request, a process sleeps until the step has taken its stretched CPU time. Zope's pauses
+before retries and the limits of reservations are stretched too, but a merge lock's lease is not. Servers, locks
+and conflicts are real, but the servers' time is not stretched. Instead, every storage is charged 0.3 ms for a
+load, 1 ms for a vote or a reservation, and 3 ms for a commit. This favors ZEO, which merges in its server, and
+RaftStorage, which would replicate. The stretch overruns if editors wait for a real core for more than 5% of the
+time.
+
 The storages take turns, and each load begins with a round that is not counted. Each cell has the mean of the
 rounds, and the lowest and highest round. At the end, editors also link pages, and the site's trees, catalog and
 relation catalog are checked. The exit status is 1 if that check fails, a target is missed, or the stretch overran.

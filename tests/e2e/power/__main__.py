@@ -1,4 +1,9 @@
-"""Command line of the power cut campaign: `python -m tests.e2e.power RESULTS --cuts 500`."""
+"""Command line of the power cut campaign: `python -m tests.e2e.power RESULTS --cuts 500`.
+
+The campaign proves that it can fail: each cut must lose an unsynced file, nodes that skip the log's sync must lose
+commits, and a hung node must be reported. It does not cover a drive's own cache. Its file systems also hide
+missing syncs of directories, which only the model disk finds.
+"""
 
 import json
 import os
