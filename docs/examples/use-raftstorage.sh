@@ -101,9 +101,10 @@ DB.pack(days=float(sys.argv[-1]))
 END
 
 # This block comes first, while ZEO_ADDRESS is still set. By default, zeopack keeps no history and zodbpack keeps one
-# day. A site without ZEO_ADDRESS may have used either, and gets the default that removes less.
+# day. A site without ZEO_ADDRESS may have used either, and gets the default that removes less. The block also
+# applies without any variable, because zope.conf may name the cluster itself, as it does for mounted databases.
 prepend etc/raftstorage_pack.py <<'END'
-if [[ -v RAFTSTORAGE_URI && ${1-} == pack ]]; then
+if [[ ${1-} == pack && ( -v RAFTSTORAGE_URI || ! ( -v ZEO_ADDRESS || -v RELSTORAGE_DSN || -v ZODB_PGJSONB_DSN ) ) ]]; then
   shift
   if [[ $# == 0 && -v ZEO_ADDRESS ]]; then
     days=0
@@ -113,7 +114,7 @@ if [[ -v RAFTSTORAGE_URI && ${1-} == pack ]]; then
   elif [[ $* =~ ^(-d\ ?|--days[=\ ])([0-9]*\.?[0-9]+)$ ]]; then
     days=${BASH_REMATCH[2]}
   else
-    echo "cannot pack with '$*': with RAFTSTORAGE_URI, the only option is -d DAYS, with 0 or more days." \
+    echo "cannot pack with '$*': with RaftStorage, the only option is -d DAYS, with 0 or more days." \
       'Run `raftstorage pack` instead, which has --time and --dry-run' >&2
     exit 2
   fi

@@ -37,8 +37,14 @@ STORAGES = {
 }
 MOUNT = f"<zodb_db other>\n mount-point /other\n{FILESTORAGE}\n</zodb_db>"
 
-#: The variables that remain from the old storage, and the days of history that `pack` without options must keep.
-OLD_VARIABLES = {"ZEO_ADDRESS": "0", "RELSTORAGE_DSN": "1", "ZEO_ADDRESS RELSTORAGE_DSN": "0", "": "1"}
+#: The variables that may be set after the move, and the days of history that `pack` without options must keep.
+VARIABLES_AFTER_MOVE = {
+    "RAFTSTORAGE_URI ZEO_ADDRESS": "0",
+    "RAFTSTORAGE_URI RELSTORAGE_DSN": "1",
+    "RAFTSTORAGE_URI ZEO_ADDRESS RELSTORAGE_DSN": "0",
+    "RAFTSTORAGE_URI": "1",
+    "": "1",  # zope.conf names the cluster
+}
 #: Every option of zeopack and zodbpack, with the days of history that it must keep. None means a refusal.
 PACK_OPTIONS = {
     **dict.fromkeys(["-d 7", "-d7", "--days 7", "--days=7"], "7"),
@@ -216,11 +222,11 @@ def run_image(home: Path, command: str, **environment: str) -> subprocess.Comple
     return subprocess.run(arguments, cwd=home, env=environment, capture_output=True, text=True)
 
 
-@pytest.mark.parametrize("old_variables", OLD_VARIABLES)
-def test_each_command_of_the_image_keeps_its_meaning_or_refuses(tmp_path: Path, old_variables: str) -> None:
+@pytest.mark.parametrize("variables", VARIABLES_AFTER_MOVE)
+def test_each_command_of_the_image_keeps_its_meaning_or_refuses(tmp_path: Path, variables: str) -> None:
     build_image(tmp_path)
-    environment = dict.fromkeys(old_variables.split(), "old") | {"RAFTSTORAGE_URI": "a:1"}
-    for options, days in {"": OLD_VARIABLES[old_variables], **PACK_OPTIONS}.items():
+    environment = dict.fromkeys(variables.split(), "a:1")
+    for options, days in {"": VARIABLES_AFTER_MOVE[variables], **PACK_OPTIONS}.items():
         done = run_image(tmp_path, f"pack {options}", **environment)
         if days is None:
             assert (done.returncode, done.stdout, "`raftstorage pack`" in done.stderr) == (2, "", True), options
