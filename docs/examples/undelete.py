@@ -33,6 +33,7 @@ from plone.base.interfaces import IPloneSiteRoot
 from plone.contentrules.engine.interfaces import IRuleStorage
 from plone.dexterity.interfaces import IDexterityContent
 from Products.CMFCore.indexing import getQueue, processQueue
+from Products.CMFUid.interfaces import IUniqueIdGenerator
 from raftstorage.client import BackupStorage
 from zc.relation.interfaces import ICatalog
 from ZODB.blob import Blob
@@ -205,7 +206,7 @@ class Recovery:
     def run(self, destination: str | None) -> None:
         """Recover the item into its former parent, or at the path `destination`."""
         for old in self._old_items:
-            if (found := self._find_live(old.UID())) is not None:
+            if (found := self._find_live(UID=old.UID())) is not None:
                 raise Refusal(f"{get_path(old)} is not deleted: it is now at {get_path(found)}")
         parent, name = self._choose_destination(destination)
         copier = Copier(self._uids, self._list_existing(parent))
@@ -231,9 +232,9 @@ class Recovery:
         self.recovered = [get_path(new) for _, new in pairs]
         self.losses += [f"a file of {owner}, which is now empty" for owner in copier.lost_files]
 
-    def _find_live(self, uid: str) -> Any:
+    def _find_live(self, **query: object) -> Any:
         catalog = self._site.portal_catalog
-        for path in [brain.getPath() for brain in catalog.unrestrictedSearchResults(UID=uid)]:
+        for path in [brain.getPath() for brain in catalog.unrestrictedSearchResults(**query)]:
             if (found := traverse(self._site.getPhysicalRoot(), path)) is not None:
                 return found
             catalog.uncatalog_object(path)  # a deletion can leave a stale entry
@@ -248,7 +249,8 @@ class Recovery:
                 raise Refusal(f"{folder or '/'} is not a folder of the site {get_path(self._site)}. Correct --to")
         else:
             old_parent, name = aq_parent(self._old), self._old.getId()
-            parent = self._site if IPloneSiteRoot.providedBy(old_parent) else self._find_live(old_parent.UID())
+            is_top_level = IPloneSiteRoot.providedBy(old_parent)
+            parent = self._site if is_top_level else self._find_live(UID=old_parent.UID())
             if parent is None:
                 raise Refusal(f"its parent {get_path(old_parent)} is deleted too. Recover that first, or use --to")
         if name in parent or hasattr(aq_base(parent), name):
@@ -295,7 +297,15 @@ class Recovery:
     def _restore_versions(self, new: Any, copier: Copier) -> None:
         old_storage, storage = self._old_site.portal_historiesstorage, self._site.portal_historiesstorage
         history_id = self._site.portal_historyidhandler.queryUid(new, None)
-        if history := old_storage.getHistoryMetadata(history_id):
+        if history_id is None:
+            return
+        # An undo or a restore sets back the counter of these ids, so Plone can give the same id to another item.
+        if (generator := getUtility(IUniqueIdGenerator))._uid_counter < history_id:
+            generator._uid_counter = history_id
+        if (other := self._find_live(cmf_uid=history_id)) is not None and other.UID() != new.UID():
+            del aq_base(new).cmf_uid
+            self.losses.append(f"the versions of {get_path(new)}, whose id now belongs to {get_path(other)}")
+        elif history := old_storage.getHistoryMetadata(history_id):
             key = history.retrieve(0)["vc_info"].history_id
             storage._shadowStorage._storage[history_id] = copier.copy(history, new.getId())
             storage.zvc_repo._histories[key] = copier.copy(old_storage.zvc_repo._histories[key], new.getId())

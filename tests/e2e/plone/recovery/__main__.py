@@ -63,7 +63,7 @@ class Operator:
 
     def create_site(self) -> None:
         self.type(f"{self._admin} raftstorage database create shop && raftstorage backup keygen backup.key")
-        self.type(f"{STEPS} build check_cases delete")
+        self.type(f"{STEPS} build check_cases check_undone delete")
 
     def recover_from_history(self) -> None:
         before = self._list_transactions()

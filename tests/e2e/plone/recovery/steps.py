@@ -169,6 +169,32 @@ def check_cases(app: Any) -> None:
     print("all options and refusals work")
 
 
+def check_undone(app: Any) -> None:
+    """An undo lets Plone give a version history's id to a second page. Each page must keep its own versions."""
+    site, db = content.log_in(app), app._p_jar.db()
+    folder = content.add(site, "Folder", "undone")
+    transaction.commit()
+    for name in ("reused", "unused"):
+        content.add(folder, "Document", name)
+    transaction.commit()
+    db.undo(db.undoLog(0, 1)[0]["id"])
+    transaction.commit()
+    content.add(folder, "Document", "newer")
+    transaction.commit()
+    reused, unused = (run_undelete(app, f"/Plone/undone/{name} --commit") for name in ("reused", "unused"))
+    content.add(folder, "Document", "newest")
+    modified(folder["reused"])
+    for page in folder.objectValues():
+        titles = {each.object.title for each in site.portal_repository.getHistory(page)}
+        assert titles == {page.title}, f"{page.getId()} has the versions of {titles}"
+    assert reused.endswith("whose id now belongs to /Plone/undone/newer\nCommitted.\n"), reused
+    assert unused.endswith("/Plone/undone/unused\nCommitted.\n"), unused
+    transaction.commit()
+    api.content.delete(folder, check_linkintegrity=False)
+    transaction.commit()
+    print("pages keep their own versions after an undo")
+
+
 def check_packed(app: Any) -> None:
     """The folder of `check_cases` was deleted before the pack, so the script must advise the backup."""
     output = run_undelete(app, "/Plone/cases --commit")
