@@ -10,6 +10,7 @@ import time
 from collections import Counter
 from collections.abc import Sequence
 from contextlib import nullcontext, suppress
+from itertools import chain
 from typing import Annotated
 
 import typer
@@ -21,9 +22,10 @@ from tests.simulation.blob_workload import CARRIED_SCENARIO
 from tests.simulation.campaign import Campaign
 from tests.simulation.contenders import RESERVATION_SCENARIO
 from tests.simulation.crash_points import CRASH_POINTS, PACK_POINTS
+from tests.simulation.evidence import EVIDENCE_SCENARIO
 from tests.simulation.faults import KINDS, SCENARIOS
 from tests.simulation.hosting import DATABASES_SCENARIO, FLOOD_SCENARIO
-from tests.simulation.mutants.catalog import BY_NAME, CAUGHT_FILE, FOCUS, MUTANTS, likely_first
+from tests.simulation.mutants.catalog import BY_NAME, CAUGHT, CAUGHT_FILE, FOCUS, MUTANTS
 from tests.simulation.restores import RESTORE_SCENARIO
 from tests.simulation.shrink import describe_run, shrink
 from tests.simulation.simulation import Plan, Result, Simulation
@@ -41,7 +43,7 @@ def main(
     mutant: Annotated[str, typer.Option(help="Apply this mutant (a deliberate bug); the run should fail.")] = "",
     mutants: Annotated[bool, typer.Option(help="Report the first seed that catches each mutant.")] = False,
     remember: Annotated[
-        bool, typer.Option(help="With --mutants: save the seeds, so that the tests try them first.")
+        bool, typer.Option(help="With --mutants: replace missing and stale seeds in the tests' record.")
     ] = False,
     only: Annotated[
         list[str] | None, typer.Option(help="Inject only this kind of fault; may be repeated.")
@@ -52,7 +54,9 @@ def main(
     if mutant and mutant not in BY_NAME:
         raise typer.BadParameter(f"choose from: {', '.join(BY_NAME)}", param_hint="--mutant")
     plans = RESTORE_SCENARIO, DATABASES_SCENARIO, FLOOD_SCENARIO, WITNESS_SCENARIO, RESERVATION_SCENARIO
-    kinds = sorted([*KINDS, *SCENARIOS, *plans, OUTAGE_SCENARIO, CARRIED_SCENARIO, ZONE_SCENARIO])
+    kinds = sorted(
+        [*KINDS, *SCENARIOS, *plans, OUTAGE_SCENARIO, CARRIED_SCENARIO, ZONE_SCENARIO, EVIDENCE_SCENARIO]
+    )
     if only and not set(only) <= set(kinds):
         raise typer.BadParameter(f"choose from: {', '.join(kinds)}", param_hint="--only")
     numbers = range(start, start + seeds)
@@ -74,8 +78,9 @@ def _run_all_mutants(numbers: range, jobs: int, remember: bool) -> bool:
     with Campaign(jobs) as campaign:
         for name in (mutant.__name__ for mutant in MUTANTS):
             only = FOCUS.get(name, ())
-            seeds = likely_first(name, numbers) if remember else numbers
-            caught = next(((s, r.failure) for s, r in campaign.run(seeds, name, only) if r.failure), None)
+            recorded = [CAUGHT[name]] if remember and name in CAUGHT else []
+            results = chain(campaign.run(recorded, name, only), campaign.run(numbers, name, only))
+            caught = next(((seed, result.failure) for seed, result in results if result.failure), None)
             if caught is not None:
                 found[name] = caught[0]
             seed, failure = caught or ("-", "**not caught**")

@@ -11,6 +11,7 @@ import pytest
 from tests.simulation.lifecycle.scenario import run_one
 from tests.simulation.mutants.lifecycle import CAUGHT
 from tests.simulation.sites.scenario import Outcome
+from tests.support.seeds import check_recorded_seed
 
 SEED_COUNT = 20
 #: Seeds in which a copy must continue although a recovery has changed the timeline id of its source.
@@ -53,4 +54,4 @@ def test_copies_are_true_or_refuse(run: Run) -> None:
 @pytest.mark.parametrize("name", CAUGHT)
 def test_every_mutant_is_caught(run: Run, name: str) -> None:
     known_seed, message = CAUGHT[name]
-    assert any(message in run(seed, name).failure for seed in (known_seed, *range(SEEDS)))
+    check_recorded_seed(known_seed, lambda seed: message in run(seed, name).failure, SEEDS)

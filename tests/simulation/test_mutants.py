@@ -8,19 +8,20 @@ from unittest.mock import Mock
 import pytest
 
 from tests.simulation.campaign import run_seeds
-from tests.simulation.mutants.catalog import BY_NAME, FOCUS, MUTANTS, SEEDS, likely_first
+from tests.simulation.mutants.catalog import BY_NAME, CAUGHT, FOCUS, MUTANTS
 from tests.simulation.network import NetworkConditions
 from tests.simulation.shrink import describe_run, failure_kind, shrink
 from tests.simulation.simulation import Plan, Result
 
 
 def caught(name: str) -> tuple[int, str]:
-    """Return the first seed that catches the mutant, and the failure message."""
-    for seed in likely_first(name):
+    """Return the recorded seed that catches the mutant, and the failure message."""
+    if (seed := CAUGHT.get(name)) is not None:
         ((_, result),) = run_seeds([seed], name, FOCUS.get(name, ()))
         if result.failure:
             return seed, result.failure
-    pytest.fail(f"{name} survives {SEEDS} seeds")
+    problem = "has no recorded seed" if seed is None else f"is no longer caught by seed {seed}"
+    pytest.fail(f"{name} {problem}. To record a new seed, run `python -m tests.simulation --mutants --remember`")
 
 
 @pytest.mark.timeout(600)

@@ -6,6 +6,7 @@ import pytest
 
 from tests.simulation.mutants.bootstrap import CAUGHT, MUTANTS
 from tests.simulation.releases import run_one
+from tests.support.seeds import check_recorded_seed
 
 SEED_COUNT = 15
 #: Every mutant must be caught within this number of seeds.
@@ -25,11 +26,7 @@ def test_releases_keep_what_they_committed() -> None:
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("name", MUTANTS)
 def test_every_mutant_is_caught(name: str) -> None:
-    remembered = CAUGHT[name]
-    for seed in sorted(range(SEEDS), key=lambda seed: seed != remembered):
-        if run_one(seed, name).failure:
-            return
-    pytest.fail(f"{name} survives {SEEDS} seeds")
+    check_recorded_seed(CAUGHT.get(name), lambda seed: run_one(seed, name).failure, SEEDS)
 
 
 def test_runs_are_deterministic() -> None:

@@ -6,6 +6,7 @@ import pytest
 
 from tests.simulation.mutants.sharing import CAUGHT, MUTANTS
 from tests.simulation.sharing import run_one
+from tests.support.seeds import check_recorded_seed
 
 SEED_COUNT = 15
 #: Every mutant must be caught within this number of seeds.
@@ -23,10 +24,7 @@ def test_processes_that_share_a_directory_make_progress_and_lose_nothing() -> No
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("name", MUTANTS)
 def test_every_mutant_is_caught(name: str) -> None:
-    for seed in sorted(range(SEEDS), key=lambda seed: seed != CAUGHT[name]):
-        if run_one(seed, name).failure:
-            return
-    pytest.fail(f"{name} survives {SEEDS} seeds")
+    check_recorded_seed(CAUGHT.get(name), lambda seed: run_one(seed, name).failure, SEEDS)
 
 
 def test_runs_are_deterministic() -> None:

@@ -14,6 +14,7 @@ from tests.simulation.mutants.sites import BY_NAME, CAUGHT, MANY_SITES_MUTANTS
 from tests.simulation.sites.many_sites import run_many_sites
 from tests.simulation.sites.scenario import Outcome
 from tests.simulation.sites.two_sites import run_one
+from tests.support.seeds import check_recorded_seed
 
 SEED_COUNT = 8
 MANY_SITES_SEEDS = 4
@@ -44,10 +45,7 @@ def test_sites_keep_their_guarantees(run: Run) -> None:
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("name", BY_NAME)
 def test_every_mutant_is_caught(run: Run, name: str) -> None:
-    for seed in sorted(range(SEEDS), key=lambda seed: seed != CAUGHT[name]):
-        if run(seed, name).failure:
-            return
-    pytest.fail(f"{name} survives {SEEDS} seeds")
+    check_recorded_seed(CAUGHT[name], lambda seed: run(seed, name).failure, SEEDS)
 
 
 def test_runs_are_deterministic(run: Run) -> None:
@@ -64,8 +62,8 @@ def test_at_most_one_of_many_sites_accepts_writes(run: Run) -> None:
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("name", MANY_SITES_MUTANTS)
 def test_a_second_primary_is_detected(run: Run, name: str) -> None:
+    def is_caught(seed: int) -> bool:
+        return "without a forced promotion" in run(seed, name, scenario=run_many_sites).failure
+
     _, known_seed = MANY_SITES_MUTANTS[name]
-    for seed in sorted(range(SEEDS), key=lambda seed: seed != known_seed):
-        if "without a forced promotion" in run(seed, name, scenario=run_many_sites).failure:
-            return
-    pytest.fail(f"{name} survives {SEEDS} seeds")
+    check_recorded_seed(known_seed, is_caught, SEEDS)

@@ -11,6 +11,7 @@ import pytest
 from tests.simulation.mutants.tier import BY_NAME, MUTANTS
 from tests.simulation.sites.scenario import Outcome
 from tests.simulation.tier.scenario import run_one
+from tests.support.seeds import check_recorded_seed
 
 SEED_COUNT = 3
 #: Every mutant must be caught within this number of seeds.
@@ -39,7 +40,4 @@ def test_the_blob_tier_keeps_its_guarantees(run: Run) -> None:
 @pytest.mark.parametrize("name", BY_NAME)
 def test_every_mutant_is_caught(run: Run, name: str) -> None:
     known_seed, message = MUTANTS[BY_NAME[name]]
-    for seed in sorted(range(SEEDS), key=lambda seed: seed != known_seed):
-        if (failure := run(seed, name).failure) and message in failure:
-            return
-    pytest.fail(f"{name} survives {SEEDS} seeds")
+    check_recorded_seed(known_seed, lambda seed: message in run(seed, name).failure, SEEDS)

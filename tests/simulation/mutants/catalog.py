@@ -1,7 +1,7 @@
 """The mutants of the main simulator, and those of the log, the state machine and the leader.
 
-The Raft core's mutants are shared with its unit tests. A mutant must be caught within `SEEDS` seeds, using the
-faults that `FOCUS` lists for it.
+The Raft core's mutants are shared with its unit tests. A mutant must be caught by its seed in `CAUGHT`, using
+the faults that `FOCUS` lists for it.
 """
 
 from __future__ import annotations
@@ -37,6 +37,7 @@ from tests.simulation.mutants import (
     clients,
     databases,
     disk_space,
+    evidence,
     invalidations,
     joint,
     links,
@@ -53,21 +54,13 @@ from tests.simulation.mutants.focus import FOCUS
 from tests.unit.node.raft import change_mutants as changes
 from tests.unit.node.raft import mutants as core
 
-__all__ = ["BY_NAME", "CAUGHT", "FOCUS", "MUTANTS", "SEEDS", "UNCAUGHT", "likely_first"]
+__all__ = ["BY_NAME", "CAUGHT", "FOCUS", "MUTANTS", "UNCAUGHT"]
 
 Mutant = Callable[[], AbstractContextManager[object]]
 
-#: Every mutant must be caught within this number of seeds.
-SEEDS = 600
 #: Maps each mutant to a seed that catches it. `python -m tests.simulation --mutants --remember` writes the file.
 CAUGHT_FILE = Path(__file__).parents[1] / "caught.json"
 CAUGHT: dict[str, int] = json.loads(CAUGHT_FILE.read_text())
-
-
-def likely_first(name: str, seeds: Sequence[int] = range(SEEDS)) -> list[int]:
-    """Return `seeds`, starting with the seed that is known to catch the mutant `name`."""
-    remembered = CAUGHT.get(name)
-    return sorted(seeds, key=lambda seed: seed != remembered)
 
 
 def patched(owner: object, name: str, replacement: object) -> AbstractContextManager[object]:
@@ -321,6 +314,7 @@ MUTANTS: list[Mutant] = [
     *reservations.RESERVATION_MUTANTS,
     *availability.AVAILABILITY_MUTANTS,
     *links.LINK_MUTANTS,
+    *evidence.EVIDENCE_MUTANTS,
     *zones.ZONE_MUTANTS,
 ]
 

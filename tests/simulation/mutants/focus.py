@@ -5,10 +5,12 @@ from __future__ import annotations
 from tests.simulation.availability import OUTAGE_SCENARIO
 from tests.simulation.blob_workload import CARRIED_SCENARIO
 from tests.simulation.contenders import RESERVATION_SCENARIO
+from tests.simulation.evidence import EVIDENCE_SCENARIO
 from tests.simulation.hosting import DATABASES_SCENARIO, FLOOD_SCENARIO
 from tests.simulation.mutants.availability import AVAILABILITY_MUTANTS
 from tests.simulation.mutants.blobs import CARRIED_MUTANTS
 from tests.simulation.mutants.databases import DATABASE_MUTANTS
+from tests.simulation.mutants.evidence import SLOW_LINK_MUTANTS
 from tests.simulation.mutants.joint import JOINT_MUTANTS
 from tests.simulation.mutants.links import LINK_MUTANTS
 from tests.simulation.mutants.reservations import RESERVATION_MUTANTS
@@ -39,7 +41,7 @@ FOCUS: dict[str, tuple[str, ...]] = {
     "forgets_the_snapshots_term": ("left behind",),
     "compacts_the_log_without_a_base": ("kill", "left behind"),
     "deletes_one_segment_too_many": ("kill", "left behind"),
-    "ignores_snapshot_checksums": ("left behind", "power"),
+    "ignores_snapshot_checksums": ("left behind",),
     "resumes_after_unsynced_data": ("left behind", "power"),
     "installs_what_is_not_synced": ("left behind", "power"),
     "switches_databases_without_a_sync": ("left behind", "power"),
@@ -67,5 +69,7 @@ FOCUS: dict[str, tuple[str, ...]] = {
     **dict.fromkeys((mutant.__name__ for mutant in ZONE_MUTANTS), (ZONE_SCENARIO,)),
     **dict.fromkeys((mutant.__name__ for mutant in RESERVATION_MUTANTS), (RESERVATION_SCENARIO,)),
     **dict.fromkeys((mutant.__name__ for mutant in (*AVAILABILITY_MUTANTS, *LINK_MUTANTS)), (OUTAGE_SCENARIO,)),
+    **dict.fromkeys((mutant.__name__ for mutant in SLOW_LINK_MUTANTS), (OUTAGE_SCENARIO,)),
+    "acknowledges_an_entry_that_is_still_arriving": (EVIDENCE_SCENARIO,),
     "expires_transaction_ids_by_log_index": (FLOOD_SCENARIO,),
 }

@@ -107,7 +107,7 @@ MUTANTS: dict[str, Callable[[], AbstractContextManager[object]]] = {
         clients.treats_a_lost_response_as_a_rejection,
     )
 }
-#: The first seed that catches each mutant. The tests try it first.
+#: A seed that catches each mutant.
 CAUGHT = {
     "never_transfers_the_directory": 2,
     "releases_the_directory_before_the_daemon_starts": 4,

@@ -143,7 +143,7 @@ MANY_SITES_MUTANTS = {
     for mutant, seed in ((fences_a_site_for_a_second_successor, 0), (takes_any_fence_for_its_own, 0))
 }
 
-#: The mutants of the two-site simulator, each with the first seed that catches it.
+#: The mutants of the two-site simulator, each with a seed that catches it.
 _CAUGHT: dict[Callable[[], AbstractContextManager[object]], int] = {
     hides_that_a_pack_did_not_wait: 0,
     serves_snapshots_that_a_missed_pack_broke: 8,

@@ -215,5 +215,4 @@ CHANGE_MUTANTS: list[Mutant] = [
     installs_a_stale_snapshot,
     acknowledges_a_snapshot_before_it_is_written,
     keeps_a_log_that_the_snapshot_contradicts,
-    forgets_a_snapshots_membership,
 ]

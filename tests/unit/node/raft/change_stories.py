@@ -191,6 +191,16 @@ def a_write_from_before_the_snapshot() -> None:
     assert cluster.nodes[3].applied == cluster.committed
 
 
+def a_change_that_arrives_in_a_snapshot() -> None:
+    """Node 3 misses a promotion, whose entries are compacted before it returns."""
+    cluster = led()
+    cluster.isolate(3)
+    cluster.change(1, Change(promote=frozenset({4})))
+    cluster.settle()
+    assert cluster.install(3, cluster.nodes[1].snapshot())
+    assert cluster[3].voters == (frozenset({1, 2, 3, 4}),)
+
+
 STORIES: dict[Mutant, Callable[[], None]] = {
     mutants.changes_voters_in_one_step: two_majorities,
     mutants.elects_with_one_majority_while_joint: two_leaders_while_joint,
@@ -201,4 +211,5 @@ STORIES: dict[Mutant, Callable[[], None]] = {
     mutants.removed_nodes_never_campaign: the_last_who_knows,
     mutants.applies_behind_a_snapshot_that_is_not_written: a_snapshot_and_its_suffix,
     mutants.takes_an_old_write_for_a_restored_log: a_write_from_before_the_snapshot,
+    mutants.forgets_a_snapshots_membership: a_change_that_arrives_in_a_snapshot,
 }

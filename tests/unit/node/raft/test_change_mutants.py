@@ -8,23 +8,26 @@ from collections.abc import Callable
 import pytest
 from raftstorage.node.raft.types import RaftInvariantError
 
+from tests.support.seeds import check_recorded_seed
 from tests.unit.node.raft import change_mutants
 from tests.unit.node.raft.change_mutants import CHANGE_MUTANTS
 from tests.unit.node.raft.change_stories import STORIES
 from tests.unit.node.raft.chaos_changes import run
-from tests.unit.node.raft.mutants import RUNS, Mutant, likely_first
+from tests.unit.node.raft.mutants import CAUGHT, RUNS, Mutant
 
 
 @pytest.mark.parametrize("mutant", CHANGE_MUTANTS, ids=lambda mutant: mutant.__name__)
 def test_mutants_are_caught(mutant: Mutant) -> None:
+    def is_caught(number: int) -> bool:
+        try:
+            run(f"mutant/{number}")
+        except (AssertionError, RaftInvariantError, IndexError) as error:
+            print(f"run {number}: {error!r}")
+            return True
+        return False
+
     with mutant():
-        for number in likely_first(mutant):
-            try:
-                run(f"mutant/{number}")
-            except (AssertionError, RaftInvariantError, IndexError) as error:
-                print(f"run {number}: {error!r}")
-                return
-    pytest.fail(f"the mutant survived {RUNS} runs")
+        check_recorded_seed(CAUGHT.get(mutant.__name__), is_caught, RUNS)
 
 
 @pytest.mark.parametrize("story", STORIES.values(), ids=lambda story: story.__name__)

@@ -7,15 +7,16 @@ from collections.abc import Callable
 import pytest
 from raftstorage.node.raft.types import Message, MessageType, RaftInvariantError, Role
 
+from tests.support.seeds import check_recorded_seed
 from tests.unit.node.raft.chaos import Chaos
 from tests.unit.node.raft.mutants import (
+    CAUGHT,
     MUTANTS,
     RARE,
     RUNS,
     Mutant,
     commits_older_terms,
     forgets_its_vote,
-    likely_first,
 )
 from tests.unit.node.raft.one_node import role
 from tests.unit.node.raft.raft_cluster import Cluster, Violation
@@ -74,14 +75,16 @@ STORIES: dict[Mutant, Callable[[], None]] = {
 
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.__name__)
 def test_mutants_are_caught(mutant: Mutant) -> None:
+    def is_caught(number: int) -> bool:
+        try:
+            Chaos(f"mutant/{number}").run(2_500)
+        except (Violation, RaftInvariantError, IndexError) as error:
+            print(f"run {number}: {error}")
+            return True
+        return False
+
     with mutant():
-        for number in likely_first(mutant):
-            try:
-                Chaos(f"mutant/{number}").run(2_500)
-            except (Violation, RaftInvariantError, IndexError) as error:
-                print(f"run {number}: {error}")
-                return
-    pytest.fail(f"the mutant survived {RUNS} runs")
+        check_recorded_seed(CAUGHT.get(mutant.__name__), is_caught, RUNS)
 
 
 @pytest.mark.parametrize("mutant", RARE, ids=lambda mutant: mutant.__name__)
