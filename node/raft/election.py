@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from . import evidence
 from .quorum import has_quorum, is_vote_lost
 from .types import HardState, Message, MessageType, Role
 
@@ -50,12 +51,14 @@ def count_votes(core: RaftCore) -> None:
 def on_request(core: RaftCore, message: Message) -> None:
     """Reply to a VOTE for the current term, or a PRE_VOTE for the current or a later term.
 
-    A PRE_VOTE does not change this node's state.
+    A PRE_VOTE changes neither this node's term nor its vote.
     """
     pre = message.type is MessageType.PRE_VOTE
     grant = (message.log_term, message.log_index) >= (core.log.last_term, core.log.last_index)
     if pre:
         grant = grant and message.term > core.term
+        if grant:
+            evidence.on_pre_vote_granted(core, message.from_node)
     else:
         # A repeated request from the same candidate gets the same reply.
         grant = grant and core.vote in (0, message.from_node) and core.leader in (0, message.from_node)

@@ -38,7 +38,7 @@ class Evidence:
     """A follower's evidence about the leader of the current term. It outlasts a pre-vote, but not the term.
 
     Attributes:
-        gone_ticks: Ticks since the leader's process was reported gone, or None if the leader was heard since.
+        gone_ticks: Ticks since the leader's process was reported gone, or None if the report no longer counts.
         awaited_index: The index of the entry that was presumably arriving when bytes began to count, or 0.
         awaited_ticks: Ticks since `awaited_index` was set.
     """
@@ -67,6 +67,16 @@ def is_campaign_due(core: RaftCore) -> bool:
         return False
     rank = sum(node < core.node_id and node != core.leader for node in core.membership.voters)
     return core.leader == 0 or ticks > STAGGER_TICKS * rank
+
+
+def on_pre_vote_granted(core: RaftCore, node: int) -> None:
+    """Leave the early election to `node` if it has a lower id, and return to the ordinary timeout.
+
+    Between distant voters, a pre-vote takes longer than STAGGER_TICKS. Both would win theirs, and split the vote.
+    """
+    if core.evidence.gone_ticks is not None and node < core.node_id:
+        core.become_follower(core.term, 0)
+        core.evidence.gone_ticks = None
 
 
 def on_partial_message(core: RaftCore, node: int) -> None:

@@ -119,6 +119,24 @@ def test_an_election_follows_the_last_report(longer_log: int, reported_at: tuple
     assert cluster.leaders == {1: 1, 2: longer_log}
 
 
+@pytest.mark.parametrize("size", [3, 5])
+@pytest.mark.parametrize("delay", [1, 2, 3, 4])
+def test_distant_voters_do_not_split_the_vote(size: int, delay: int) -> None:
+    """Every message takes `delay` ticks. A pre-vote and a vote each need a round trip."""
+    cluster = led(size)
+    cluster.crash(1)
+    for node in range(2, size + 1):
+        cluster[node].record_peer_gone(1)
+    in_transit: deque[list[Message]] = deque([] for _ in range(delay))
+    for _ in range(4 * delay + 1):
+        for message in in_transit.popleft():
+            cluster.step(message)
+        for node in range(2, size + 1):
+            cluster.tick(node)
+        in_transit.append([message for node in range(2, size + 1) for message in sent_by(cluster, node)])
+    assert cluster.leaders == {1: 1, 2: 2}
+
+
 @pytest.mark.parametrize(
     ("size", "minority"), [(2, (2,)), (3, (2,)), (3, (3,)), *((5, each) for each in combinations(range(2, 6), 2))]
 )
