@@ -16,6 +16,8 @@ def create(run: Path, machine: str) -> str:
     name = f"{run.name}.{machine}"
     for hierarchy in _list_hierarchies():
         (hierarchy / name).mkdir(exist_ok=True)
+        if (shares := hierarchy / name / "cpu.shares").exists():  # the weight that a kubelet gives to all its pods
+            shares.write_text(str(1024 * (os.cpu_count() or 1)))
     return f"/{name}"
 
 
