@@ -12,6 +12,7 @@ from contextlib import contextmanager
 
 from persistent.timestamp import TimeStamp
 from raftstorage.client.cluster.catalog import Catalog
+from raftstorage.proto.databases import DEFAULT_DATABASE
 from raftstorage.proto.transport.tls import client_access
 
 from tests.kubernetes.machine import eventually
@@ -20,7 +21,6 @@ from tests.kubernetes.release import Release, report
 #: The limits that the manual promises.
 MAX_COMMIT_SECONDS, MAX_BACKUP_SECONDS = 10.0, 90.0
 INTERVAL_SECONDS = 1.0
-DEFAULT_DATABASE = "1"
 
 
 @contextmanager
@@ -37,8 +37,8 @@ def measure_pauses(release: Release) -> Iterator[None]:
 
     def read_backup_position() -> None:
         (database,) = (each for each in catalog.list().databases if each.name == DEFAULT_DATABASE)
-        (backup,) = database.copies
-        advances.setdefault(backup.tid, time.monotonic())
+        for backup in database.copies:
+            advances.setdefault(backup.tid, time.monotonic())
 
     def wait_for_backup() -> None:
         now = time.time()
@@ -46,9 +46,10 @@ def measure_pauses(release: Release) -> Iterator[None]:
 
     with release.writer() as writer, _repeat(open_database), _repeat(read_backup_position):
         wait_for_backup()
+        began = time.monotonic()
         yield
         wait_for_backup()
-    backup = max(later - earlier for earlier, later in itertools.pairwise(advances.values()))
+    backup = max(later - earlier for earlier, later in itertools.pairwise(advances.values()) if later > began)
     report(
         f"pauses: commits {writer.gap:.2f} s, the slowest of {len(opens)} new clients {max(opens):.2f} s, "
         f"the backup {backup:.0f} s, at a load average of {os.getloadavg()[0]:.1f}"

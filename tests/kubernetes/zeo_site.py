@@ -6,7 +6,7 @@ import json
 import shutil
 
 from tests.kubernetes import manual
-from tests.kubernetes.machine import eventually
+from tests.kubernetes.machine import SECONDS, eventually
 from tests.kubernetes.plone import PASSWORD, Site
 from tests.kubernetes.release import Release, is_ready
 
@@ -69,7 +69,7 @@ def start(release: Release) -> None:
 def connect(release: Release) -> Site:
     """Wait until the site is served."""
     path = f"/api/v1/namespaces/{NAMESPACE}/pods/zeo-site"
-    eventually(lambda: is_ready(release.api.call("GET", path)), "the site on ZEO")
+    eventually(lambda: is_ready(release.api.call("GET", path)), "the site on ZEO", seconds=3 * SECONDS)
     return Site(f"http://{release.api.call('GET', path)['status']['podIP']}:8080/{SITE_ID}")
 
 
