@@ -112,8 +112,8 @@ class Plan:
             nodes = rng.choice((3, 3, 5))
             faults = tuple(draw_faults(rng, range(1, nodes + 1), 15.0, ZONE_FAULTS))
             return cls(str(seed), nodes, 2, 15.0, 0.5, NetworkConditions(), faults, has_leader_zone=True)
-        kinds = tuple(kind for kind in only if kind not in (DATABASES_SCENARIO, EVIDENCE_SCENARIO))
-        plan = cls._draw_default_database(seed, kinds)
+        selected = tuple(kind for kind in only if kind not in (DATABASES_SCENARIO, EVIDENCE_SCENARIO))
+        plan = cls._draw_default_database(seed, selected)
         reports = World(str(seed)).random("evidence")
         if plan.backup is None and (EVIDENCE_SCENARIO in only or (not only and reports.random() < EVIDENCE_SHARE)):
             faults = draw_evidence_faults(reports, range(1, plan.nodes + 1), plan.seconds)

@@ -323,7 +323,7 @@ class Cluster(ExitStack):
         assert leader is not None and leader.loop is not None
         others = [node for node in self.nodes if node is not leader]
         successor = max(others, key=lambda node: node.up and node.wal.term(node.wal.last_index()))
-        leader.loop.call_soon(lambda: _is_leading(leader) and leader.driver.start_transfer(successor.id))
+        leader.loop.call_soon(lambda: leader.driver.start_transfer(successor.id) if _is_leading(leader) else None)
 
     def _begin_expiry(self) -> None:
         for node in self.nodes:
