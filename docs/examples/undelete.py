@@ -389,8 +389,11 @@ def check_version() -> None:
 
 def recover(site: Any, old: Any, options: argparse.Namespace) -> Recovery:
     """Run the recovery in one transaction, which is repeated after a conflict, and aborted for a preview."""
+    variables = dict(site.REQUEST.other)
     try:
         for attempt in transaction.manager.attempts(MAX_COMMIT_ATTEMPTS):
+            # The catalog caches results on the request, and those of an aborted attempt are wrong.
+            site.REQUEST.other = dict(variables)
             with attempt as current:
                 current.note(f"undelete {options.path}")
                 recovery = Recovery(site, old)
