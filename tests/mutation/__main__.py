@@ -5,7 +5,12 @@
     python -m tests.mutation run build/first       # resumes if it was interrupted
     python -m tests.mutation report build/first    # prints each survivor that has no reason
 
-A survivor needs a test, or a reason in tests/mutation/reasons/AREA.toml. To see that a new test kills it:
+A mutant has one mistake, such as a wrong comparison or a missing call, in a module that `areas.py` names. It gets
+up to 60 seconds of tests, without simulations and end-to-end tests, which are too slow. Running requires Linux.
+In the second draw with `--seed 97`, the tests caught 45 of the 55 mistakes that change behaviour (82%).
+
+A survivor needs a test, or a model-labelled reason in tests/mutation/reasons/AREA.toml why it breaks no guarantee.
+To see that a new test kills it:
 
     python -m tests.mutation run build/first --only ID --tests tests/unit/FILE.py::TEST
 
