@@ -112,7 +112,8 @@ def test_restore_to_a_point_in_time(
         return PersistentMapping({"2026": PersistentMapping(values)})
 
     copy, read_backup = blocks("restore.md", "python")
-    in_place, everything, folder, out_of_backup, whole_database, *_ = blocks("restore.md", "sh")
+    without_plone = [block for block in blocks("restore.md", "sh") if not block.startswith("zconsole")]
+    in_place, everything, folder, out_of_backup, whole_database, *_ = without_plone
     good = change(b"one", reports=reports(a=1), other=1)
     change(b"two", reports=reports(), other=2)
     sh(localize(folder, good), tmp_path)
