@@ -10,6 +10,7 @@ import pytest
 import ZEO
 import ZODB
 from raftstorage.client import ClientStorage
+from raftstorage.node.engine.store.rocksdb import _has_background_threads
 from raftstorage.ops.local import LocalCluster
 from ZEO.tests import testZEO
 from ZODB.utils import p64, u64, z64
@@ -25,6 +26,13 @@ LEFT_OUT = {
     "test_checkCommitLockVoteFinish": "the same",
     "test_race_external_invalidate_vs_disconnect": "ZEO's client connects anew, for a minute",
 }
+
+
+@pytest.fixture(autouse=True)
+def _choose_server_process(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Do not fork ZEO's server if an earlier test has left a RocksDB open: a flush would hang in the child."""
+    if _has_background_threads():
+        monkeypatch.setenv("ZEO_PROCESS_TYPE", "spawn")
 
 
 def section(address: str) -> str:
