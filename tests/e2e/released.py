@@ -18,8 +18,8 @@ import pytest
 
 ROOT = Path(__file__).parents[2]
 DATA = ROOT / "tests" / "released"
-#: The commits of the first release, and of the previous release (0.7.0).
-OLDEST, PREVIOUS = "5f140a9", "907b9368"
+#: The commits of the first release, and of the previous release (0.8.0).
+OLDEST, PREVIOUS = "5f140a9", "b0d0b6b8"
 
 
 @dataclass(frozen=True)

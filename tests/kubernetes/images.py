@@ -12,12 +12,13 @@ from pathlib import Path
 
 from raftstorage.proto import SOFTWARE_VERSION
 
+from tests.e2e.released import PREVIOUS
 from tests.kubernetes import manual
 from tests.kubernetes.manual import ROOT
 
 NAME = f"docker.io/library/raftstorage:{SOFTWARE_VERSION}"
-#: The commit of the release from which upgrades start, and the tag of its image.
-PREVIOUS, PREVIOUS_TAG = "b0d0b6b8", "previous"
+#: The image tag of the previous release, from which upgrades start.
+PREVIOUS_TAG = "previous"
 PAUSE = "localhost/pause:1"
 PAUSES = """
 #include <signal.h>
