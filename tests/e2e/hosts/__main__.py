@@ -24,8 +24,9 @@ from tests.e2e.hosts.scenarios import SCENARIOS
 #: Scenarios that share a cluster. Its lists grow with each commit, and so do the commits.
 MAX_SCENARIOS_PER_CLUSTER = 6
 #: A node runs one verification at a time, so the runs of `verify` on all ways in must not arrive faster than the
-#: node finishes them. For the same reason, each of those scenarios starts with an empty database.
-COMMAND_INTERVAL_SECONDS = 6.0
+#: node finishes them. For the same reason, each of those scenarios starts with an empty database. The value
+#: suits two cores, which the nodes share with the clients and the commands of all ways in.
+COMMAND_INTERVAL_SECONDS = 14.0
 
 
 def format_row(outcome: Outcome) -> str:
@@ -78,15 +79,15 @@ def main(
     show: Annotated[bool, typer.Option("--list", help="Only list the scenarios.")] = False,
     jobs: Annotated[int, typer.Option(min=1, help="Clusters that run at the same time.")] = 1,
     runs: Annotated[
-        int,
+        int | None,
         typer.Option(
             min=1,
-            help="Runs of each command on each way in, per fault. Also the runs of `failover-*`, and of `pauses` "
-            "up to 5.",
+            help=f"Runs of each command in `ways-*` (default: {entrance_scenarios.DEFAULT_RUNS}), and of each "
+            f"fault in `failover-*` ({failover.DEFAULT_RUNS}) and `pauses*` ({pauses.DEFAULT_RUNS}).",
         ),
-    ] = 20,
+    ] = None,
     interval: Annotated[
-        float, typer.Option(help="Seconds between those runs. Raise it on a busy machine.")
+        float, typer.Option(help="Seconds between the runs of a command in `ways-*`. More cores allow less.")
     ] = COMMAND_INTERVAL_SECONDS,
     repeat: Annotated[
         int, typer.Option(min=1, help="Runs of each scenario. Prints the spread of the pauses.")

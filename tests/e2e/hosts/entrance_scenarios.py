@@ -14,6 +14,8 @@ from tests.e2e.hosts.entrances import CALLERS, HAPROXY, WAYS
 from tests.e2e.hosts.lab import MAX_PAUSE_SECONDS, WRITERS_PER_WAY, Lab, Outcome
 from tests.e2e.hosts.scenarios import HUNG, SCENARIOS, Layout, Scenario, scenario
 
+#: Runs of each command on each way in, during one fault.
+DEFAULT_RUNS = 4
 #: The commands start this long after the fault, when the cluster has had time to notice a stalled disk.
 SETTLE_SECONDS = 7.0
 #: How far the clock of a tid may differ from this process's conversion of a monotonic time.
@@ -60,8 +62,9 @@ def check_ways(lab: Lab, victim: str) -> None:
     time.sleep(SETTLE_SECONDS)
     others = [node for node in lab.nodes if node != victim]
     names = {way: f"{lab.outcome.name}-{way}" for way in WAYS}
+    rounds = lab.runs.number or DEFAULT_RUNS
     for way in WAYS:
-        lab.start_program(names[way], CALLERS[way], "run_commands", *lab.runs, way=way)
+        lab.start_program(names[way], CALLERS[way], "run_commands", rounds, lab.runs.interval, way=way)
     for way in WAYS:
         lab.hosts.processes[names[way]].wait()
     leader = next((int(node[1:]) for node in others if lab.read_metric(node, 'role{role="leader"}')), 0)

@@ -15,6 +15,7 @@ from tests.e2e.hosts import history
 from tests.e2e.hosts.lab import CLIENTS, MAX_PAUSE_SECONDS, Lab, Outcome
 from tests.e2e.hosts.scenarios import scenario, wait_until_caught_up
 
+DEFAULT_RUNS = 20
 WRITERS, THINK_SECONDS = 3, 0.01
 #: The targets for a killed leader: the median of the longest commits, and what at most one of them may exceed.
 MAX_MEDIAN_SECONDS, OUTLIER_SECONDS = 0.2, 0.5
@@ -49,7 +50,7 @@ def wait_for_commits(lab: Lab, since: float, seconds: float = MAX_PAUSE_SECONDS)
 def time_elections(lab: Lab, name: str, fault: Callable[[str], None]) -> list[float]:
     """Apply `fault` to each leader in turn. Add a row with the median, and return each run's longest commit."""
     longest = []
-    for _ in range(lab.runs.number):
+    for _ in range(lab.runs.number or DEFAULT_RUNS):
         leader = lab.find_leader()
         time.sleep(random.uniform(0.3, 0.4))
         began = time.monotonic()

@@ -70,10 +70,10 @@ class Layout:
 
 
 class Runs(NamedTuple):
-    """How often each command runs on each way in during one fault, and the seconds between the starts."""
+    """How often a scenario repeats its fault or its commands."""
 
-    number: int
-    interval: float
+    number: int | None  # None selects each scenario's default
+    interval: float  # seconds between two starts of a command on one way in
 
 
 ONE_RUN = Runs(1, 1.0)

@@ -24,7 +24,7 @@ from tests.e2e.hosts.operations import OPERATIONS, PAGE_LOADS, QUIET_DATABASE, S
 from tests.e2e.hosts.scenarios import scenario, wait_until_caught_up
 from tests.e2e.nemesis.network import NetworkError
 
-MAX_RUNS = 5
+DEFAULT_RUNS = 5
 #: A fault lasts this long, and then until the operations in progress have ended.
 FAULT_SECONDS = 2.5
 ONE_WAY_DELAY_MILLISECONDS = 150
@@ -80,7 +80,7 @@ class Measurement:
         raise NetworkError(f"the clients have ended: {self._lab.hosts.read_log('operations')[-2000:]}")
 
     def run(self, rows: list[Row]) -> None:
-        for row in rows * min(self._lab.runs.number, MAX_RUNS):
+        for row in rows * (self._lab.runs.number or DEFAULT_RUNS):
             self._inject(*row)
 
     def _inject(self, role: str, fault: str) -> None:
