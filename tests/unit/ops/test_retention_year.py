@@ -1,4 +1,7 @@
-"""Retention makes progress: history stays within its settings plus a margin, or `status` says why not."""
+"""Retention makes progress: history stays within its settings plus a margin, or `status` says why not.
+
+Wrong clocks must remove no history early. HABITS has the margins, and `-m soak` runs a year.
+"""
 
 from __future__ import annotations
 
