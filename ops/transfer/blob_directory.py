@@ -10,7 +10,7 @@ from typing import BinaryIO
 from raftstorage.client.blobs.layout import BUSHY, LAWN, detect_layout
 from raftstorage.ops.output.errors import CommandError
 from raftstorage.proto.util.files import make_directory_durably, open_durably
-from ZODB.blob import LAYOUT_MARKER, FilesystemHelper
+from ZODB.blob import BLOB_SUFFIX, LAYOUT_MARKER, FilesystemHelper
 from ZODB.POSException import POSKeyError
 
 #: The number of directory listings that are kept. A listing covers 256 oids, and takes about 200 bytes.
@@ -72,14 +72,23 @@ def require_datafs_layout(blob_dir: Path) -> str:
     return layout
 
 
-def require_unused(blob_dir: Path, data_file: Path) -> None:
-    """Raise CommandError if the blob directory for the new file `data_file` already has files.
+def has_blobs(blob_dir: Path) -> bool:
+    """Return whether the directory, which may be missing, has any blob file."""
+    return _find_file(blob_dir, BLOB_SUFFIX) is not None
 
-    FileStorage deletes the whole blob directory when it creates a Data.fs. Nor can two files share a directory,
-    because they overwrite and pack each other's blobs.
-    """
+
+def _find_file(blob_dir: Path, suffix: str) -> Path | None:
     files = (Path(parent, name) for parent, _, names in os.walk(blob_dir) for name in names)
-    if found := next((each for each in files if each != blob_dir / LAYOUT_MARKER), None):
+    return next((each for each in files if each.name.endswith(suffix) and each != blob_dir / LAYOUT_MARKER), None)
+
+
+def require_unused(blob_dir: Path, data_file: Path, *, would_be_deleted: bool = False) -> None:
+    """Raise CommandError if the blob directory for the new file `data_file` has files that could be lost.
+
+    Two files cannot share a directory, because they overwrite and pack each other's blobs. Other files count only
+    if the directory `would_be_deleted`, as it is when FileStorage itself creates the Data.fs.
+    """
+    if found := _find_file(blob_dir, "" if would_be_deleted else BLOB_SUFFIX):
         raise CommandError(
             f"cannot create {data_file} with the blob directory {blob_dir}: that directory already has files that "
             f"could be lost, such as {found}. Check both paths, and give a new Data.fs a new blob directory",

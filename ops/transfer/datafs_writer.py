@@ -14,7 +14,7 @@ from raftstorage.proto.util.files import sync_directory, sync_file
 from zc.lockfile import LockError, LockFile
 from ZODB.FileStorage import FileStorage, packed_version
 
-from .blob_directory import prepare_blob_directory, require_unused
+from .blob_directory import has_blobs, prepare_blob_directory, require_unused
 from .datafs_reader import DataFile, Progress, ignore_progress
 from .endpoints import COPY_PREFIX, Target, is_data_file, open_other_target
 from .receipt import ReceiptFile
@@ -91,7 +91,8 @@ def _open_new_file(path: Path, blob_dir: Path | None) -> Iterator[Target]:
         if written:
             publish(partial, path)
     finally:
-        if partial.exists() and _is_empty(partial):
+        # An aborted first transaction can leave blobs. The next export accepts them only if it finds this file.
+        if partial.exists() and _is_empty(partial) and not (blob_dir and has_blobs(blob_dir)):
             partial.unlink()
         for suffix in (".index", ".lock", ".tmp"):
             partial.with_name(partial.name + suffix).unlink(missing_ok=True)

@@ -660,7 +660,7 @@ def _protect_blob_directories(section: object) -> None:
             _protect_blob_directories(each)
     elif isinstance(section, FileStorageSection):
         if config.blob_dir and not config.read_only and not Path(config.path).exists():
-            require_unused(Path(config.blob_dir), Path(config.path))
+            require_unused(Path(config.blob_dir), Path(config.path), would_be_deleted=True)
     elif hasattr(config, "getSectionAttributes"):
         for name in config.getSectionAttributes():
             _protect_blob_directories(getattr(config, name))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 from contextlib import closing, contextmanager
 
 import pytest
@@ -10,7 +11,7 @@ import ZODB
 from raftstorage.client import ClientStorage
 from raftstorage.ops.connect.storages import open_objects
 from raftstorage.ops.transfer.datafs_writer import open_target
-from raftstorage.ops.transfer.endpoints import open_source
+from raftstorage.ops.transfer.endpoints import Target, open_source
 from ZODB.blob import Blob
 
 from tests.support.ledger import run
@@ -148,6 +149,32 @@ def test_a_new_file_never_takes_over_a_directory_with_files(kind, origin, tmp_pa
     if wrapper:
         assert "already has files" in run("import", *arguments, "--cluster", db_address, status=2)
     assert old.read_bytes() == b"old"
+
+
+@pytest.mark.parametrize("scheme", ["", "file://"])
+def test_an_export_that_failed_in_its_first_transaction_resumes(scheme, origin, tmp_path, monkeypatch):
+    def fill_disk(*arguments):
+        restore_blob(*arguments)
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    restore_blob, blobs = Target._restore_blob, tmp_path / "blobs"
+    arguments = "export", f"{scheme}{tmp_path}/new.fs", "--blob-dir", blobs, "--current", "--cluster", origin
+    with monkeypatch.context() as patch:
+        patch.setattr(Target, "_restore_blob", fill_disk)
+        assert "run the command again" in run(*arguments, status=1)
+    assert "exported: 1 transaction," in run(*arguments)
+    assert list(files(blobs).values()) == [b"content"]
+
+
+@pytest.mark.parametrize("kind", NEW_FILES)
+def test_other_files_than_blobs_are_refused_only_if_they_would_be_deleted(kind, origin, tmp_path):
+    arguments, wrapper = NEW_FILES[kind]
+    section = f"<filestorage>\n path {tmp_path}/new.fs\n blob-dir {tmp_path}/blobs\n</filestorage>"
+    (tmp_path / "new.conf").write_text(wrapper.format(section))
+    (other := tmp_path / "blobs/.gitkeep").parent.mkdir()
+    other.touch()
+    run("export", *(each.format(tmp_path) for each in arguments), "--cluster", origin, status=2 if wrapper else 0)
+    assert other.exists()
 
 
 def test_a_new_file_keeps_its_empty_blob_directory(origin, tmp_path):
