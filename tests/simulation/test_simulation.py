@@ -33,11 +33,20 @@ PLANNED = 1000
 #: Seeds that crash at rarely reached points. Other seeds are tried if a code change has altered these runs.
 #: That search is slow, so renew this table from the output of `pytest -k every_crash_point -rP`.
 KNOWN_CRASH_SEEDS = {
+    "after write": 96,
+    "before sync": 69,
+    "after sync": 322,
+    "after directory sync": 54,
+    "before vote save": 60,
+    "before send": 119,
+    "before apply": 75,
+    "after part": 59,
     "before checkpoint": 77,
-    "after checkpoint": 33,
-    "after fetch": 184,
+    "after checkpoint": 114,
+    "before fetch": 92,
+    "after fetch": 121,
     "before flush": 577,
-    "after flush": 116,
+    "after flush": 640,
     "after rename": 323,
     "before database switch": 207,
     "after database switch": 363,
