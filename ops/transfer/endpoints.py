@@ -52,7 +52,7 @@ from raftstorage.proto.util.extras import missing_extra_message
 from raftstorage.proto.util.files import SyncBatch, sync, sync_file, sync_name
 from ZODB.blob import LAYOUT_MARKER, BlobStorage
 from ZODB.DemoStorage import DemoStorage
-from ZODB.FileStorage import FileStorage
+from ZODB.FileStorage import FileStorage, packed_version
 from ZODB.interfaces import IBlobStorageRestoreable, IStorageIteration, IStorageRestoreable
 from ZODB.POSException import POSKeyError, UndoError
 
@@ -510,7 +510,7 @@ def open_source(text: str, blob_dir: Path | None = None, wait_timeout: float | N
         with suppress(NotADataFile):
             return FileEndpoint(path, blob_dir)
     with ExitStack() as stack:
-        endpoint = stack.enter_context(Endpoint(text, _open_storage(text, wait_timeout)))
+        endpoint = stack.enter_context(Endpoint(text, _open_storage(text, wait_timeout, is_source=True)))
         if not (IStorageIteration.providedBy(endpoint.storage) or _demo_storage_layers(endpoint.storage)):
             raise CommandError(f"cannot copy from {text}: the storage has no iterator", 2)
         blob_settings = ""
@@ -535,7 +535,7 @@ def open_other_target(text: str, blob_dir: Path | None = None, wait_timeout: flo
     path = Path(text)
     if not (_is_uri(text) or (path.is_file() and not is_data_file(path))):
         return None
-    storage = _open_storage(text, wait_timeout)
+    storage = _open_storage(text, wait_timeout, is_source=False)
     if not _accepts_blob_dir(storage):
         target = Target(text, storage)
         _decline_blob_dir(target, blob_dir)
@@ -580,15 +580,15 @@ def _decline_blob_dir(endpoint: Endpoint, blob_dir: Path | None) -> None:
         echo(f"warning: --blob-dir is ignored, because {reason}. {advice}", err=True)
 
 
-def _open_storage(text: str, wait_timeout: float | None) -> Any:
+def _open_storage(text: str, wait_timeout: float | None, *, is_source: bool) -> Any:
     """Open the storage that a URI or a ZConfig file names."""
     if not _is_uri(text):
-        return _open_config(Path(text))
+        return _open_config(Path(text), is_source=is_source)
     if wait_timeout is not None and text.startswith(URI_SCHEMES):
         location, _, query = text.partition("?")
         if "wait_timeout" not in dict(parse_qsl(query)):
-            return _open_uri(f"{location}?{query}{'&' if query else ''}wait_timeout={wait_timeout}")
-    return _open_uri(text)
+            text = f"{location}?{query}{'&' if query else ''}wait_timeout={wait_timeout}"
+    return _open_uri(text, is_source=is_source)
 
 
 def is_data_file(path: Path) -> bool:
@@ -604,14 +604,21 @@ def _is_uri(text: str) -> bool:
     return "://" in text or text.startswith("demo:(")
 
 
-def _open_uri(text: str) -> Any:
+def _open_uri(text: str, *, is_source: bool) -> Any:
     try:
         import zodburi
+        from zodburi.datatypes import convert_int
     except ImportError:
         raise CommandError(missing_extra_message(f"opening {text}", "zeo"), 2) from None
     try:
         open_storage = zodburi.resolve_uri(text)[0]
-        _protect_blob_directories(getattr(open_storage, "__self__", None))  # the section of a zconfig:// URI
+        for uri in re.findall(r"\(([^()]*)\)", text) if text.startswith("demo:(") else [text]:
+            if uri.startswith("zconfig://"):  # its factory is a method of the section
+                _protect_files(getattr(zodburi.resolve_uri(uri)[0], "__self__", None), is_source=is_source)
+            elif is_source and uri.startswith("file://"):
+                path, _, query = uri.removeprefix("file://").partition("?")
+                if convert_int(dict(parse_qsl(query)).get("create", "0")):
+                    _refuse_to_erase_source(Path(path))
         return open_storage()
     except (KeyError, ValueError) as error:
         if isinstance(error, POSKeyError):
@@ -622,7 +629,7 @@ def _open_uri(text: str) -> Any:
 _ZEO_SERVER_SECTION = re.compile(rb"^\s*<zeo[\s>]", re.MULTILINE | re.IGNORECASE)
 
 
-def _open_config(path: Path) -> Any:
+def _open_config(path: Path, *, is_source: bool) -> Any:
     import ZConfig
     from raftstorage.ops.transfer.zconfig import load_configuration
     from ZODB.config import ZODBDatabase
@@ -641,7 +648,7 @@ def _open_config(path: Path) -> Any:
     if len(found) != 1:
         raise CommandError(f"{path} must define exactly one database or storage, but defines {len(found)}", 2)
     (factory,) = found
-    _protect_blob_directories(factory)
+    _protect_files(factory, is_source=is_source)
     try:
         return (factory.config.storage if isinstance(factory, ZODBDatabase) else factory).open()
     except ModuleNotFoundError as error:
@@ -650,20 +657,33 @@ def _open_config(path: Path) -> Any:
         raise CommandError(missing_extra_message(f"the ZEO client in {path}", "zeo"), 2) from None
 
 
-def _protect_blob_directories(section: object) -> None:
-    """Raise CommandError if opening a ZConfig section would create a Data.fs, and so delete existing blobs."""
+def _refuse_to_erase_source(path: Path) -> None:
+    """Raise CommandError if the Data.fs of a source that has the setting `create` holds any data."""
+    if path.exists() and path.stat().st_size > len(packed_version):
+        raise CommandError(
+            f"cannot copy from {path}: its setting `create` would erase the file. Remove that setting", 2
+        )
+
+
+def _protect_files(section: object, *, is_source: bool) -> None:
+    """Raise CommandError if opening a ZConfig section would create a Data.fs, and so delete existing data.
+
+    Only an existing target may be replaced, if its section asks for that with `create`.
+    """
     from ZODB.config import FileStorage as FileStorageSection
 
     config: Any = getattr(section, "config", None)
     if isinstance(section, list):
         for each in section:
-            _protect_blob_directories(each)
+            _protect_files(each, is_source=is_source)
     elif isinstance(section, FileStorageSection):
+        if is_source and config.create:
+            _refuse_to_erase_source(Path(config.path))
         if config.blob_dir and not config.read_only and not Path(config.path).exists():
             require_unused(Path(config.blob_dir), Path(config.path), would_be_deleted=True)
     elif hasattr(config, "getSectionAttributes"):
         for name in config.getSectionAttributes():
-            _protect_blob_directories(getattr(config, name))
+            _protect_files(getattr(config, name), is_source=is_source)
 
 
 class ClusterEndpoint(Target):

@@ -133,6 +133,7 @@ NEW_FILES = {
     "section": (["{0}/new.conf"], "{}"),
     "nested section": (["{0}/new.conf"], "<zodb>\n<demostorage>\n{}\n</demostorage>\n</zodb>"),
     "zconfig URI": (["zconfig://{0}/new.conf"], "{}"),
+    "demo URI": (["demo:(zconfig://{0}/new.conf)/(memory://)"], "{}"),
 }
 
 
@@ -175,6 +176,18 @@ def test_other_files_than_blobs_are_refused_only_if_they_would_be_deleted(kind, 
     other.touch()
     run("export", *(each.format(tmp_path) for each in arguments), "--cluster", origin, status=2 if wrapper else 0)
     assert other.exists()
+
+
+@pytest.mark.parametrize(
+    "location", ["{0}/new.conf", "zconfig://{0}/new.conf", "file://{0}/Data.fs?create=1&blobstorage_dir={0}/blobs"]
+)
+def test_the_create_setting_replaces_a_target_but_never_a_source(location, origin, tmp_path, db_address):
+    (tmp_path / "new.conf").write_text(FILE_SECTION.format(tmp_path, f"create true\nblob-dir {tmp_path}/blobs\n"))
+    for _ in range(2):
+        assert "1 blob" in run("export", location.format(tmp_path), "--cluster", origin)
+    assert "Remove that setting" in run("import", location.format(tmp_path), "--cluster", db_address, status=2)
+    run("import", tmp_path / "Data.fs", "--blob-dir", tmp_path / "blobs", "--cluster", db_address)
+    assert read_blob(db_address, tmp_path) == b"content"
 
 
 def test_a_new_file_keeps_its_empty_blob_directory(origin, tmp_path):
