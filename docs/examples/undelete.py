@@ -279,7 +279,10 @@ class Recovery:
             position = parent.getObjectPosition(earlier[-1]) + 1 if earlier else 0
             ordering.moveObjectToPosition(name, position, suppress_events=True)
         if getattr(aq_base(old_parent), "default_page", None) == old_name and not parent.getDefaultPage():
-            parent.setDefaultPage(name)
+            if getattr(aq_base(parent), "layout", None) == getattr(aq_base(old_parent), "layout", None):
+                parent.setDefaultPage(name)
+            else:
+                self.losses.append(f"the default page setting of {get_path(parent)}, which now has another view")
 
     def _register(self, intid: int, new: Any) -> None:
         """Give an item or a relation its former integer id, by which relations refer to it."""
@@ -313,7 +316,9 @@ class Recovery:
     def _restore_redirects(self, old: Any, new: Any) -> None:
         old_redirects, redirects = self._get_old_utility(IRedirectionStorage), getUtility(IRedirectionStorage)
         for path in old_redirects.redirects(get_path(old)):
-            if path not in redirects:
+            if redirects.redirects(path):  # add() would point the redirects to that item at the recovered item
+                self.losses.append(f"the redirect from {path}, which is now the path of another item")
+            elif path not in redirects:
                 _, created, is_manual = old_redirects.get_full(path)
                 redirects.add(path, get_path(new), created, is_manual)
             elif redirects.get(path) != get_path(new):
@@ -349,7 +354,7 @@ class Recovery:
             if source is not None and source.UID() in self._uids:
                 continue  # already restored as an outgoing relation
             if source is not None and former.from_attribute == "isReferencing":
-                modifiedContent(source, None)  # finds the links in the source's current text and blocks
+                self._index_links(source)
             elif source is not None and intid in self._relations.findRelationTokens({"from_id": former._from_id}):
                 relation = self._intids.getObject(intid)
                 relation.to_id, relation._broken_to_path = self._intids.getId(new), None
@@ -357,6 +362,16 @@ class Recovery:
                 getQueue().index(source)  # its catalog entry may describe the target, such as a preview image
             else:
                 self._report_lost_relation(former, self._get_old_path(former._from_id), get_path(new))
+
+    def _index_links(self, source: Any) -> None:
+        """Add relations for the links in the current text and blocks of `source`, and keep its other relations."""
+        query = {"from_id": self._intids.getId(source), "from_attribute": "isReferencing"}
+        earlier = list(self._relations.findRelations(query))
+        modifiedContent(source, None)  # drops links by absolute URL, because a script's request has another host
+        targets = {relation.to_id for relation in self._relations.findRelations(query)}
+        for relation in earlier:
+            if relation.to_id is not None and relation.to_id not in targets:
+                self._relations.index_doc(self._intids.register(relation), relation)
 
     def _get_old_path(self, intid: int | None) -> str:
         key = None if intid is None else self._old_intids.refs.get(intid)
@@ -428,6 +443,7 @@ def undelete(app: Any, options: argparse.Namespace) -> None:
         if old is None:
             raise Refusal("the history has no deleted item there. Check the path. After a pack, use --backup")
         cleanup.callback(old._p_jar.close)
+        cleanup.callback(old._p_jar.transaction_manager.abort)  # some of Plone's getters create missing objects
         moment = str(TimeStamp(old._p_jar.before))
         recovery = recover(site, old, options)
     print(f"Items as they were before {moment} UTC:", *recovery.recovered, sep="\n  ")

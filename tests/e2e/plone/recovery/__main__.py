@@ -63,7 +63,8 @@ class Operator:
 
     def create_site(self) -> None:
         self.type(f"{self._admin} raftstorage database create shop && raftstorage backup keygen backup.key")
-        self.type(f"{STEPS} build check_cases check_undone delete")
+        checks = "check_cases check_undone check_later_redirect check_later_view check_absolute_link"
+        self.type(f"{STEPS} create check_unversioned build {checks} delete")
 
     def recover_from_history(self) -> None:
         before = self._list_transactions()

@@ -15,10 +15,13 @@ from unittest import mock
 import transaction
 from Acquisition import aq_base
 from plone import api
+from plone.app.redirector.interfaces import IRedirectionStorage
+from plone.app.textfield.value import RichTextValue
 from plone.dexterity.content import ASSIGNABLE_CACHE_KEY
 from ZODB.blob import Blob
 from ZODB.Connection import Connection
 from ZODB.POSException import POSKeyError
+from zope.component import getUtility
 from zope.lifecycleevent import modified
 
 from tests.e2e.plone.recovery import content
@@ -32,8 +35,12 @@ def read_facts(site: Any) -> tuple[Facts, Facts]:
     return collect_facts(site, [site["news"], site["other"]])
 
 
+def create(app: Any) -> None:
+    content.create_site(app)
+
+
 def build(app: Any) -> None:
-    site = content.create_site(app)
+    site = content.log_in(app)
     content.build_folder(site)
     content.build_links(site)
     for item in (*walk(site["news"]), *walk(site["other"])):
@@ -98,6 +105,13 @@ def run_undelete(app: Any, arguments: str) -> str:
     return output.getvalue()
 
 
+def remove(item: Any) -> None:
+    """Delete `item` in a transaction of its own."""
+    transaction.commit()
+    api.content.delete(item, check_linkintegrity=False)
+    transaction.commit()
+
+
 def mock_lost_blobs() -> contextlib.AbstractContextManager[object]:
     """Make historical blobs fail to load, as they do if their files are lost."""
     load_state = Connection.setstate
@@ -120,10 +134,6 @@ def check_cases(app: Any) -> None:
         output = run_undelete(app, arguments)
         assert text in output, f"{arguments}: {output}"
         assert (app._p_jar.db().lastTransaction() != last) == ("Committed." in output), arguments
-
-    def remove(item: Any) -> None:
-        transaction.commit()
-        api.content.delete(item, check_linkintegrity=False)
 
     cases = content.add(site, "Folder", "cases")
     for path in ("/news", "/Plone", "/acl_users/users"):
@@ -193,6 +203,62 @@ def check_undone(app: Any) -> None:
     api.content.delete(folder, check_linkintegrity=False)
     transaction.commit()
     print("pages keep their own versions after an undo")
+
+
+def check_unversioned(app: Any) -> None:
+    """A site that has never saved a version creates its repository at the first read, also in the history."""
+    site = content.log_in(app)
+    remove(content.add(site, "Folder", "unversioned"))
+    assert site.portal_historiesstorage.zvc_repo is None
+    assert run_undelete(app, "/Plone/unversioned --commit").endswith("Committed.\n")
+    remove(site["unversioned"])
+
+
+def check_later_redirect(app: Any) -> None:
+    """A page that has taken a former path of the deleted page must keep its own redirects."""
+    folder = content.add(content.log_in(app), "Folder", "redirected")
+    for name in ("current", "draft"):
+        content.add(folder, "Document", name)
+    transaction.commit()
+    api.content.rename(folder["current"], "archived")
+    remove(folder["archived"])
+    api.content.rename(folder["draft"], "current")
+    transaction.commit()
+    output = run_undelete(app, "/Plone/redirected/archived --commit")
+    target = getUtility(IRedirectionStorage).get("/Plone/redirected/draft")
+    assert target == "/Plone/redirected/current", target
+    assert output.endswith("which is now the path of another item\nCommitted.\n"), output
+    remove(folder)
+
+
+def check_later_view(app: Any) -> None:
+    """A recovered page becomes the default page again, unless an editor has since chosen another view."""
+    folder = content.add(content.log_in(app), "Folder", "viewed")
+    folder.setDefaultPage(content.add(folder, "Document", "page").getId())
+    for layout, expected in ((None, "page"), ("album_view", None)):
+        remove(folder["page"])
+        if layout:
+            folder.setLayout(layout)
+            transaction.commit()
+        output = run_undelete(app, "/Plone/viewed/page --commit")
+        assert folder.getDefaultPage() == expected, output
+        assert ("now has another view" in output) == bool(layout), output
+    remove(folder)
+
+
+def check_absolute_link(app: Any) -> None:
+    """A page that links to the recovered page must keep the relation for its absolute link to another page."""
+    folder = content.add(content.log_in(app), "Folder", "linked")
+    deleted, kept = (content.add(folder, "Document", name) for name in ("deleted", "kept"))
+    with mock.patch.dict(app.REQUEST.other, SERVER_URL="http://site.invalid"):
+        html = f'{content.make_text(deleted).raw}<a href="{kept.absolute_url()}">link</a>'
+        # Plone searches the text only of a type without Volto's blocks.
+        source = content.add(folder, "Collection", "source", text=RichTextValue(html, "text/html"))
+        remove(deleted)
+    run_undelete(app, "/Plone/linked/deleted --commit")
+    targets = sorted(relation.to_object.getId() for relation in api.relation.get(source=source))
+    assert targets == ["deleted", "kept"], targets
+    remove(folder)
 
 
 def check_packed(app: Any) -> None:
