@@ -12,16 +12,14 @@ from __future__ import annotations
 import errno
 import heapq
 import os
-import re
 import shutil
 import tempfile
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
-from io import BytesIO, StringIO
+from io import BytesIO
 from pathlib import Path
 from typing import Any, Self
-from urllib.parse import parse_qsl
 
 from raftstorage.client import ClientDisconnected, ClientStorage
 from raftstorage.client.backup.storage import SCHEME, get_archive, open_backup
@@ -45,31 +43,22 @@ from raftstorage.ops.output.progress import track_bytes
 from raftstorage.ops.output.terminal import echo
 from raftstorage.proto import BLOB_CHUNK_BYTES, MAX_METADATA_BYTES
 from raftstorage.proto import storage_pb2 as pb
-from raftstorage.proto.addresses import URI_SCHEMES
 from raftstorage.proto.epochs import NO_POSITION, Position
 from raftstorage.proto.tids import Z64
-from raftstorage.proto.util.extras import missing_extra_message
 from raftstorage.proto.util.files import SyncBatch, sync, sync_file, sync_name
 from ZODB.blob import LAYOUT_MARKER, BlobStorage
 from ZODB.DemoStorage import DemoStorage
-from ZODB.FileStorage import FileStorage, packed_version
+from ZODB.FileStorage import FileStorage
 from ZODB.interfaces import IBlobStorageRestoreable, IStorageIteration, IStorageRestoreable
 from ZODB.POSException import POSKeyError, UndoError
 
 from .blob_directory import SourceBlobDirectory, prepare_blob_directory, require_datafs_layout, require_unused
 from .datafs_reader import Corruption, DataFile, NotADataFile, PackBound, Progress, ignore_progress
+from .locations import is_uri, open_storage
 from .receipt import ReceiptFile
 
 #: The name prefix of the temporary files in which blobs are staged for a target.
 COPY_PREFIX = "raftstorage-copy-"
-
-_SCHEMA = """
-<schema>
-  <import package="ZODB"/>
-  <multisection type="ZODB.storage" attribute="storages" />
-  <multisection type="ZODB.database" attribute="databases" />
-</schema>
-"""
 
 #: Use a minimal object cache, because every record is read only once.
 CACHE_BYTES = 1 << 20
@@ -504,13 +493,13 @@ def open_source(text: str, blob_dir: Path | None = None, wait_timeout: float | N
         if blob_dir is not None:
             echo("warning: --blob-dir is ignored, because a backup contains its blobs", err=True)
         return BackupEndpoint(text)
-    if not _is_uri(text):
+    if not is_uri(text):
         if not path.is_file():
             raise CommandError(f"no such file: {text}", 2)
         with suppress(NotADataFile):
             return FileEndpoint(path, blob_dir)
     with ExitStack() as stack:
-        endpoint = stack.enter_context(Endpoint(text, _open_storage(text, wait_timeout, is_source=True)))
+        endpoint = stack.enter_context(Endpoint(text, open_storage(text, wait_timeout, is_source=True)))
         if not (IStorageIteration.providedBy(endpoint.storage) or _demo_storage_layers(endpoint.storage)):
             raise CommandError(f"cannot copy from {text}: the storage has no iterator", 2)
         blob_settings = ""
@@ -519,7 +508,7 @@ def open_source(text: str, blob_dir: Path | None = None, wait_timeout: float | N
         elif blob_dir is not None:
             endpoint.read_blobs_from(blob_dir)
             blob_settings = str(blob_dir.resolve())
-        if not _is_uri(text):
+        if not is_uri(text):
             # The file may hold a password, so the receipt gets its time instead of its content or a hash.
             settings = f"{path.stat().st_mtime_ns}{blob_settings}"
             endpoint.receipt_file = ReceiptFile(path, settings=settings, is_data_file=False)
@@ -533,9 +522,9 @@ def open_other_target(text: str, blob_dir: Path | None = None, wait_timeout: flo
     The other arguments are as for `open_source`.
     """
     path = Path(text)
-    if not (_is_uri(text) or (path.is_file() and not is_data_file(path))):
+    if not (is_uri(text) or (path.is_file() and not is_data_file(path))):
         return None
-    storage = _open_storage(text, wait_timeout, is_source=False)
+    storage = open_storage(text, wait_timeout, is_source=False)
     if not _accepts_blob_dir(storage):
         target = Target(text, storage)
         _decline_blob_dir(target, blob_dir)
@@ -565,7 +554,7 @@ def _decline_blob_dir(endpoint: Endpoint, blob_dir: Path | None) -> None:
     is_zeo_target = isinstance(endpoint, Target) and type(endpoint.storage).__module__.startswith("ZEO.")
     if is_zeo_target:  # ZEO's protocol cannot restore a blob
         endpoint.blob_advice = "stop the ZEO server, and export to its Data.fs"
-    elif not _is_uri(endpoint.name) or scheme == "zconfig":
+    elif not is_uri(endpoint.name) or scheme == "zconfig":
         endpoint.blob_advice = "set blob-dir in the storage's section (a new directory, if it is a client's cache)"
     elif scheme == "file":
         endpoint.blob_advice = "set blobstorage_dir=DIR in the URI"
@@ -580,17 +569,6 @@ def _decline_blob_dir(endpoint: Endpoint, blob_dir: Path | None) -> None:
         echo(f"warning: --blob-dir is ignored, because {reason}. {advice}", err=True)
 
 
-def _open_storage(text: str, wait_timeout: float | None, *, is_source: bool) -> Any:
-    """Open the storage that a URI or a ZConfig file names."""
-    if not _is_uri(text):
-        return _open_config(Path(text), is_source=is_source)
-    if wait_timeout is not None and text.startswith(URI_SCHEMES):
-        location, _, query = text.partition("?")
-        if "wait_timeout" not in dict(parse_qsl(query)):
-            text = f"{location}?{query}{'&' if query else ''}wait_timeout={wait_timeout}"
-    return _open_uri(text, is_source=is_source)
-
-
 def is_data_file(path: Path) -> bool:
     """Return whether the file is a Data.fs. An empty file counts as a Data.fs."""
     try:
@@ -598,92 +576,6 @@ def is_data_file(path: Path) -> bool:
     except NotADataFile:
         return path.stat().st_size == 0
     return True
-
-
-def _is_uri(text: str) -> bool:
-    return "://" in text or text.startswith("demo:(")
-
-
-def _open_uri(text: str, *, is_source: bool) -> Any:
-    try:
-        import zodburi
-        from zodburi.datatypes import convert_int
-    except ImportError:
-        raise CommandError(missing_extra_message(f"opening {text}", "zeo"), 2) from None
-    try:
-        open_storage = zodburi.resolve_uri(text)[0]
-        for uri in re.findall(r"\(([^()]*)\)", text) if text.startswith("demo:(") else [text]:
-            if uri.startswith("zconfig://"):  # its factory is a method of the section
-                _protect_files(getattr(zodburi.resolve_uri(uri)[0], "__self__", None), is_source=is_source)
-            elif is_source and uri.startswith("file://"):
-                path, _, query = uri.removeprefix("file://").partition("?")
-                if convert_int(dict(parse_qsl(query)).get("create", "0")):
-                    _refuse_to_erase_source(Path(path))
-        return open_storage()
-    except (KeyError, ValueError) as error:
-        if isinstance(error, POSKeyError):
-            raise
-        raise CommandError(f"{text}: {error.args[0] if error.args else error}", 2) from None
-
-
-_ZEO_SERVER_SECTION = re.compile(rb"^\s*<zeo[\s>]", re.MULTILINE | re.IGNORECASE)
-
-
-def _open_config(path: Path, *, is_source: bool) -> Any:
-    import ZConfig
-    from raftstorage.ops.transfer.zconfig import load_configuration
-    from ZODB.config import ZODBDatabase
-
-    try:
-        config = load_configuration(ZConfig.loadSchemaFile(StringIO(_SCHEMA)), path)
-    except ZConfig.ConfigurationError as error:
-        if _ZEO_SERVER_SECTION.search(path.read_bytes()):
-            raise CommandError(
-                f"cannot use {path}: it configures a ZEO server. Give the Data.fs of one of its storages, or a "
-                "file with a <zeoclient> section. Import each storage into its own named database",
-                2,
-            ) from None
-        raise CommandError(f"{path} is neither a Data.fs nor a configuration file: {error}", 2) from None
-    found = [*config.databases, *config.storages]
-    if len(found) != 1:
-        raise CommandError(f"{path} must define exactly one database or storage, but defines {len(found)}", 2)
-    (factory,) = found
-    _protect_files(factory, is_source=is_source)
-    try:
-        return (factory.config.storage if isinstance(factory, ZODBDatabase) else factory).open()
-    except ModuleNotFoundError as error:
-        if (error.name or "").partition(".")[0] != "ZEO":
-            raise
-        raise CommandError(missing_extra_message(f"the ZEO client in {path}", "zeo"), 2) from None
-
-
-def _refuse_to_erase_source(path: Path) -> None:
-    """Raise CommandError if the Data.fs of a source that has the setting `create` holds any data."""
-    if path.exists() and path.stat().st_size > len(packed_version):
-        raise CommandError(
-            f"cannot copy from {path}: its setting `create` would erase the file. Remove that setting", 2
-        )
-
-
-def _protect_files(section: object, *, is_source: bool) -> None:
-    """Raise CommandError if opening a ZConfig section would create a Data.fs, and so delete existing data.
-
-    Only an existing target may be replaced, if its section asks for that with `create`.
-    """
-    from ZODB.config import FileStorage as FileStorageSection
-
-    config: Any = getattr(section, "config", None)
-    if isinstance(section, list):
-        for each in section:
-            _protect_files(each, is_source=is_source)
-    elif isinstance(section, FileStorageSection):
-        if is_source and config.create:
-            _refuse_to_erase_source(Path(config.path))
-        if config.blob_dir and not config.read_only and not Path(config.path).exists():
-            require_unused(Path(config.blob_dir), Path(config.path), would_be_deleted=True)
-    elif hasattr(config, "getSectionAttributes"):
-        for name in config.getSectionAttributes():
-            _protect_files(getattr(config, name), is_source=is_source)
 
 
 class ClusterEndpoint(Target):
