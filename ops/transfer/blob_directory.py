@@ -1,18 +1,23 @@
-"""Finds the blob files of a Data.fs, and creates its blob directory."""
+"""Finds the blob files of a Data.fs, and creates and claims its blob directory."""
 
 from __future__ import annotations
 
+import hashlib
 import os
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import lru_cache
 from pathlib import Path
 from typing import BinaryIO
 
 from raftstorage.client.blobs.layout import BUSHY, LAWN, detect_layout
 from raftstorage.ops.output.errors import CommandError
-from raftstorage.proto.util.files import make_directory_durably, open_durably
+from raftstorage.proto.util.files import make_directory_durably, open_durably, sync_directory
 from ZODB.blob import BLOB_SUFFIX, LAYOUT_MARKER, FilesystemHelper
 from ZODB.POSException import POSKeyError
 
+#: Identifies the storage whose first export writes to the blob directory.
+CLAIM_FILE = ".raftstorage-export"
 #: The number of directory listings that are kept. A listing covers 256 oids, and takes about 200 bytes.
 MAX_CACHED_LISTINGS = 1 << 16
 _ALL_OIDS = (1 << 256) - 1
@@ -72,28 +77,53 @@ def require_datafs_layout(blob_dir: Path) -> str:
     return layout
 
 
-def has_blobs(blob_dir: Path) -> bool:
-    """Return whether the directory, which may be missing, has any blob file."""
-    return _find_file(blob_dir, BLOB_SUFFIX) is not None
-
-
-def _find_file(blob_dir: Path, suffix: str) -> Path | None:
+def require_empty(blob_dir: Path, storage_name: str, *, suffix: str = "") -> None:
+    """Raise CommandError if the blob directory for a new storage has a file whose name ends with `suffix`."""
     files = (Path(parent, name) for parent, _, names in os.walk(blob_dir) for name in names)
-    return next((each for each in files if each.name.endswith(suffix) and each != blob_dir / LAYOUT_MARKER), None)
-
-
-def require_unused(blob_dir: Path, data_file: Path, *, would_be_deleted: bool = False) -> None:
-    """Raise CommandError if the blob directory for the new file `data_file` has files that could be lost.
-
-    Two files cannot share a directory, because they overwrite and pack each other's blobs. Other files count only
-    if the directory `would_be_deleted`, as it is when FileStorage itself creates the Data.fs.
-    """
-    if found := _find_file(blob_dir, "" if would_be_deleted else BLOB_SUFFIX):
+    own = blob_dir / LAYOUT_MARKER, blob_dir / CLAIM_FILE
+    if found := next((each for each in files if each.name.endswith(suffix) and each not in own), None):
         raise CommandError(
-            f"cannot create {data_file} with the blob directory {blob_dir}: that directory already has files that "
-            f"could be lost, such as {found}. Check both paths, and give a new Data.fs a new blob directory",
+            f"cannot use the blob directory {blob_dir} for {storage_name}: that directory already has files that "
+            f"could be lost, such as {found}. Check both paths, and give a new storage a new blob directory",
             2,
         )
+
+
+def is_claimed_by(blob_dir: Path, storage_name: str) -> bool:
+    """Return whether an unfinished first export to this storage has written the directory's blobs."""
+    claim = blob_dir / CLAIM_FILE
+    return claim.exists() and claim.read_bytes() == _hash_name(storage_name)
+
+
+def _hash_name(storage_name: str) -> bytes:
+    """Hash the real path of a Data.fs or a ZConfig file, or a URI, which may contain a password."""
+    location = storage_name if "://" in storage_name else os.path.realpath(storage_name)
+    return hashlib.sha256(os.fsencode(location)).hexdigest().encode()
+
+
+@contextmanager
+def claim_blob_directory(
+    blob_dir: Path, storage_name: str, is_empty: Callable[[], bool], *, was_erased: bool
+) -> Iterator[None]:
+    """Claim a storage's blob directory for one export. Raises CommandError if the blobs may be another storage's.
+
+    Two storages cannot share a directory, because their aborts and packs delete each other's blobs. An empty
+    storage therefore needs a directory without blobs, unless the setting `create` has just erased its data.
+    An export that fails in its first transaction can leave blobs too, so the claim stays for the next attempt.
+    """
+    claim = blob_dir / CLAIM_FILE
+    if is_empty() and not is_claimed_by(blob_dir, storage_name):
+        if not was_erased:
+            require_empty(blob_dir, storage_name, suffix=BLOB_SUFFIX)
+        claim.unlink(missing_ok=True)  # never write through a link
+        with open_durably(claim, "xb") as file:
+            file.write(_hash_name(storage_name))
+    try:
+        yield
+    finally:
+        if claim.exists() and not is_empty():
+            claim.unlink()
+            sync_directory(blob_dir)
 
 
 def prepare_blob_directory(blob_dir: Path) -> None:

@@ -14,7 +14,7 @@ from raftstorage.proto.util.files import sync_directory, sync_file
 from zc.lockfile import LockError, LockFile
 from ZODB.FileStorage import FileStorage, packed_version
 
-from .blob_directory import has_blobs, prepare_blob_directory, require_unused
+from .blob_directory import prepare_blob_directory
 from .datafs_reader import DataFile, Progress, ignore_progress
 from .endpoints import COPY_PREFIX, Target, is_data_file, open_other_target
 from .receipt import ReceiptFile
@@ -79,8 +79,6 @@ def _open_new_file(path: Path, blob_dir: Path | None) -> Iterator[Target]:
     if partial.exists():
         _prepare_existing(partial)
         _truncate_unfinished(partial)
-    elif blob_dir is not None:
-        require_unused(blob_dir, path)
     try:
         if not partial.exists():  # if FileStorage created the file, it would replace the blob directory
             partial.write_bytes(packed_version)
@@ -91,8 +89,7 @@ def _open_new_file(path: Path, blob_dir: Path | None) -> Iterator[Target]:
         if written:
             publish(partial, path)
     finally:
-        # An aborted first transaction can leave blobs. The next export accepts them only if it finds this file.
-        if partial.exists() and _is_empty(partial) and not (blob_dir and has_blobs(blob_dir)):
+        if partial.exists() and _is_empty(partial):
             partial.unlink()
         for suffix in (".index", ".lock", ".tmp"):
             partial.with_name(partial.name + suffix).unlink(missing_ok=True)
@@ -117,8 +114,8 @@ def _require_intact(path: Path) -> None:
 
 class _FileTarget(Target):
     def __init__(self, path: Path, storage: FileStorage) -> None:
-        super().__init__(str(path), storage)
         self._path = path
+        super().__init__(str(path), storage)
         self.receipt_file = ReceiptFile(path)
 
     def end_offset(self) -> int:
@@ -144,11 +141,12 @@ def _open(path: Path, blob_dir: Path | None) -> Target:
             storage = FileStorage(str(path), blob_dir=None if blob_dir is None else str(blob_dir))
     except LockError as error:
         raise _lock_error(path, error) from None
+    target = _FileTarget(path, storage)
     if blob_dir is not None:
         for left in Path(storage.temporaryDirectory()).glob(COPY_PREFIX + "*"):
             # A killed export left this file. No other export is running, because this process holds the lock.
             left.unlink()
-    return _FileTarget(path, storage)
+    return target
 
 
 def _truncate_unfinished(partial: Path) -> None:

@@ -52,7 +52,12 @@ from ZODB.FileStorage import FileStorage
 from ZODB.interfaces import IBlobStorageRestoreable, IStorageIteration, IStorageRestoreable
 from ZODB.POSException import POSKeyError, UndoError
 
-from .blob_directory import SourceBlobDirectory, prepare_blob_directory, require_datafs_layout, require_unused
+from .blob_directory import (
+    SourceBlobDirectory,
+    claim_blob_directory,
+    prepare_blob_directory,
+    require_datafs_layout,
+)
 from .datafs_reader import Corruption, DataFile, NotADataFile, PackBound, Progress, ignore_progress
 from .locations import is_uri, open_storage
 from .receipt import ReceiptFile
@@ -289,13 +294,23 @@ class BackupEndpoint(Endpoint):
 
 
 class Target(Endpoint):
-    """An endpoint to which transactions are written."""
+    """An endpoint to which transactions are written. `was_erased` is true if opening it has erased its data."""
 
-    def __init__(self, name: str, storage: Any) -> None:
+    def __init__(self, name: str, storage: Any, *, was_erased: bool = False) -> None:
         super().__init__(name, storage)
-        if not IStorageRestoreable.providedBy(storage):
-            self._closing.close()
-            raise CommandError(f"cannot copy transactions to {name}: the storage does not support restore()", 2)
+        with self._closing as stack:
+            if not IStorageRestoreable.providedBy(storage):
+                raise CommandError(
+                    f"cannot copy transactions to {name}: the storage does not support restore()", 2
+                )
+            if self._has_blob_directory() and IBlobStorageRestoreable.providedBy(storage):
+                *data_files, blob_dir = self.list_local_paths()
+                owner = str(data_files[0]) if data_files else name
+                stack.enter_context(claim_blob_directory(blob_dir, owner, self._is_empty, was_erased=was_erased))
+            self._closing = stack.pop_all()
+
+    def _is_empty(self) -> bool:
+        return self.last_tid() == Z64
 
     def store_mark(self) -> bool:
         """Set the keep-garbage mark without a transaction. Returns False if the storage cannot do that."""
@@ -499,7 +514,7 @@ def open_source(text: str, blob_dir: Path | None = None, wait_timeout: float | N
         with suppress(NotADataFile):
             return FileEndpoint(path, blob_dir)
     with ExitStack() as stack:
-        endpoint = stack.enter_context(Endpoint(text, open_storage(text, wait_timeout, is_source=True)))
+        endpoint = stack.enter_context(Endpoint(text, open_storage(text, wait_timeout, _refuse_to_erase_source)))
         if not (IStorageIteration.providedBy(endpoint.storage) or _demo_storage_layers(endpoint.storage)):
             raise CommandError(f"cannot copy from {text}: the storage has no iterator", 2)
         blob_settings = ""
@@ -516,6 +531,12 @@ def open_source(text: str, blob_dir: Path | None = None, wait_timeout: float | N
     return endpoint
 
 
+def _refuse_to_erase_source(path: Path) -> None:
+    raise CommandError(
+        f"cannot copy from {path}: its setting `create` would erase the file. Remove that setting", 2
+    )
+
+
 def open_other_target(text: str, blob_dir: Path | None = None, wait_timeout: float | None = None) -> Target | None:
     """Open the target that a URI or ZConfig file names. Returns None if `text` is the path of a Data.fs.
 
@@ -524,20 +545,19 @@ def open_other_target(text: str, blob_dir: Path | None = None, wait_timeout: flo
     path = Path(text)
     if not (is_uri(text) or (path.is_file() and not is_data_file(path))):
         return None
-    storage = open_storage(text, wait_timeout, is_source=False)
+    erased: list[Path] = []
+    storage = open_storage(text, wait_timeout, erased.append)
     if not _accepts_blob_dir(storage):
-        target = Target(text, storage)
+        target = Target(text, storage, was_erased=bool(erased))
         _decline_blob_dir(target, blob_dir)
         return target
     if blob_dir is not None:
         with ExitStack() as stack:
             stack.callback(storage.close)
-            if _last_tid(storage) == Z64:
-                require_unused(blob_dir, Path(storage.getName()))
             prepare_blob_directory(blob_dir)
             storage = BlobStorage(str(blob_dir), storage)
             stack.pop_all()
-    return Target(text, storage)
+    return Target(text, storage, was_erased=bool(erased))
 
 
 def _accepts_blob_dir(storage: Any) -> bool:

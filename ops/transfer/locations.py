@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
 from io import StringIO
 from pathlib import Path
 from typing import Any
@@ -14,7 +15,7 @@ from raftstorage.proto.util.extras import missing_extra_message
 from ZODB.FileStorage import packed_version
 from ZODB.POSException import POSKeyError
 
-from .blob_directory import require_unused
+from .blob_directory import is_claimed_by, require_empty
 
 _SCHEMA = """
 <schema>
@@ -25,22 +26,25 @@ _SCHEMA = """
 """
 
 
-def open_storage(text: str, wait_timeout: float | None, *, is_source: bool) -> Any:
-    """Open the storage that a URI or a ZConfig file names."""
+def open_storage(text: str, wait_timeout: float | None, before_erase: Callable[[Path], None]) -> Any:
+    """Open the storage that a URI or a ZConfig file names.
+
+    `before_erase` is called with the path of each Data.fs whose data the setting `create` is about to erase.
+    """
     if not is_uri(text):
-        return _open_config(Path(text), is_source=is_source)
+        return _open_config(Path(text), before_erase)
     if wait_timeout is not None and text.startswith(URI_SCHEMES):
         location, _, query = text.partition("?")
         if "wait_timeout" not in dict(parse_qsl(query)):
             text = f"{location}?{query}{'&' if query else ''}wait_timeout={wait_timeout}"
-    return _open_uri(text, is_source=is_source)
+    return _open_uri(text, before_erase)
 
 
 def is_uri(text: str) -> bool:
     return "://" in text or text.startswith("demo:(")
 
 
-def _open_uri(text: str, *, is_source: bool) -> Any:
+def _open_uri(text: str, before_erase: Callable[[Path], None]) -> Any:
     try:
         import zodburi
         from zodburi.datatypes import convert_int
@@ -50,11 +54,11 @@ def _open_uri(text: str, *, is_source: bool) -> Any:
         factory = zodburi.resolve_uri(text)[0]
         for uri in re.findall(r"\(([^()]*)\)", text) if text.startswith("demo:(") else [text]:
             if uri.startswith("zconfig://"):  # its factory is a method of the section
-                _protect_files(getattr(zodburi.resolve_uri(uri)[0], "__self__", None), is_source=is_source)
-            elif is_source and uri.startswith("file://"):
+                _protect_files(getattr(zodburi.resolve_uri(uri)[0], "__self__", None), before_erase)
+            elif uri.startswith("file://"):
                 path, _, query = uri.removeprefix("file://").partition("?")
-                if convert_int(dict(parse_qsl(query)).get("create", "0")):
-                    _refuse_to_erase_source(Path(path))
+                if convert_int(dict(parse_qsl(query)).get("create", "0")) and _has_data(Path(path)):
+                    before_erase(Path(path))
         return factory()
     except (KeyError, ValueError) as error:
         if isinstance(error, POSKeyError):
@@ -65,7 +69,7 @@ def _open_uri(text: str, *, is_source: bool) -> Any:
 _ZEO_SERVER_SECTION = re.compile(rb"^\s*<zeo[\s>]", re.MULTILINE | re.IGNORECASE)
 
 
-def _open_config(path: Path, *, is_source: bool) -> Any:
+def _open_config(path: Path, before_erase: Callable[[Path], None]) -> Any:
     import ZConfig
     from raftstorage.ops.transfer.zconfig import load_configuration
     from ZODB.config import ZODBDatabase
@@ -84,7 +88,7 @@ def _open_config(path: Path, *, is_source: bool) -> Any:
     if len(found) != 1:
         raise CommandError(f"{path} must define exactly one database or storage, but defines {len(found)}", 2)
     (factory,) = found
-    _protect_files(factory, is_source=is_source)
+    _protect_files(factory, before_erase)
     try:
         return (factory.config.storage if isinstance(factory, ZODBDatabase) else factory).open()
     except ModuleNotFoundError as error:
@@ -93,30 +97,26 @@ def _open_config(path: Path, *, is_source: bool) -> Any:
         raise CommandError(missing_extra_message(f"the ZEO client in {path}", "zeo"), 2) from None
 
 
-def _refuse_to_erase_source(path: Path) -> None:
-    """Raise CommandError if the Data.fs of a source that has the setting `create` holds any data."""
-    if path.exists() and path.stat().st_size > len(packed_version):
-        raise CommandError(
-            f"cannot copy from {path}: its setting `create` would erase the file. Remove that setting", 2
-        )
+def _has_data(path: Path) -> bool:
+    return path.exists() and path.stat().st_size > len(packed_version)
 
 
-def _protect_files(section: object, *, is_source: bool) -> None:
-    """Raise CommandError if opening a ZConfig section would create a Data.fs, and so delete existing data.
-
-    Only an existing target may be replaced, if its section asks for that with `create`.
-    """
+def _protect_files(section: object, before_erase: Callable[[Path], None]) -> None:
+    """Raise CommandError if opening a ZConfig section would create a Data.fs, and so delete existing blobs."""
     from ZODB.config import FileStorage as FileStorageSection
 
     config: Any = getattr(section, "config", None)
     if isinstance(section, list):
         for each in section:
-            _protect_files(each, is_source=is_source)
+            _protect_files(each, before_erase)
     elif isinstance(section, FileStorageSection):
-        if is_source and config.create:
-            _refuse_to_erase_source(Path(config.path))
-        if config.blob_dir and not config.read_only and not Path(config.path).exists():
-            require_unused(Path(config.blob_dir), Path(config.path), would_be_deleted=True)
+        path = Path(config.path)
+        if config.create and _has_data(path):
+            before_erase(path)
+        elif config.blob_dir and not config.read_only:
+            blob_dir = Path(config.blob_dir)
+            if not path.exists() or (config.create and not is_claimed_by(blob_dir, config.path)):
+                require_empty(blob_dir, config.path)
     elif hasattr(config, "getSectionAttributes"):
         for name in config.getSectionAttributes():
-            _protect_files(getattr(config, name), is_source=is_source)
+            _protect_files(getattr(config, name), before_erase)

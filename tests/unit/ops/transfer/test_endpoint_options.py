@@ -13,6 +13,7 @@ from raftstorage.ops.connect.storages import open_objects
 from raftstorage.ops.transfer.datafs_writer import open_target
 from raftstorage.ops.transfer.endpoints import Target, open_source
 from ZODB.blob import Blob
+from ZODB.FileStorage import packed_version
 
 from tests.support.ledger import run
 from tests.unit.ops.transfer.blob_files import files
@@ -152,19 +153,61 @@ def test_a_new_file_never_takes_over_a_directory_with_files(kind, origin, tmp_pa
     assert old.read_bytes() == b"old"
 
 
-@pytest.mark.parametrize("scheme", ["", "file://"])
-def test_an_export_that_failed_in_its_first_transaction_resumes(scheme, origin, tmp_path, monkeypatch):
+#: The ways to name a target in the directory {0} with the blob directory {1}: arguments, or a configuration.
+BLOB_TARGETS = {
+    "Data.fs": "{0}/Data.fs --blob-dir {1}",
+    "file URI": "file://{0}/Data.fs --blob-dir {1}",
+    "file URI with blobs": "file://{0}/Data.fs?blobstorage_dir={1}",
+    "file URI with create": "file://{0}/Data.fs?create=1&blobstorage_dir={1}",
+    "section": FILE_SECTION.format("{0}", "blob-dir {1}\n"),
+    "section with create": FILE_SECTION.format("{0}", "create true\nblob-dir {1}\n"),
+    "blobstorage section": f"<blobstorage>\nblob-dir {{1}}\n{FILE_SECTION.format('{0}', '')}\n</blobstorage>",
+    "RelStorage section": SQLITE_SECTION.format("{0}", "blob-dir {1}\nshared-blob-dir true\n"),
+}
+
+
+@pytest.fixture(params=BLOB_TARGETS)
+def export(request, origin, tmp_path):
+    """A function that exports into a subdirectory, always with the blob directory `blobs`."""
+
+    def export_to(name, status=0):
+        (directory := tmp_path / name).mkdir(exist_ok=True)
+        target = BLOB_TARGETS[request.param].format(directory, tmp_path / "blobs")
+        if "<" in target:
+            (directory / "target.conf").write_text(target)
+            target = f"{directory}/target.conf"
+        return run("export", *target.split(), "--current", "--cluster", origin, status=status)
+
+    return export_to
+
+
+@pytest.mark.parametrize(
+    "existing", [{}, {"Data.fs": b""}, {"Data.fs": packed_version}, {"Data.fs.part": packed_version}], ids=str
+)
+def test_an_empty_target_never_shares_the_blobs_of_another_storage(existing, export, tmp_path):
+    export("first")
+    (tmp_path / "second").mkdir()
+    for name, content in existing.items():
+        (tmp_path / "second" / name).write_bytes(content)
+    for _ in range(2):  # a refusal must not leave anything that admits the next attempt
+        assert "already has files" in export("second", status=2)
+    assert list(files(tmp_path / "blobs").values()) == [b"content"]
+    export("first")
+
+
+def test_an_export_that_failed_in_its_first_transaction_resumes(export, tmp_path, monkeypatch):
     def fill_disk(*arguments):
         restore_blob(*arguments)
         raise OSError(errno.ENOSPC, "No space left on device")
 
-    restore_blob, blobs = Target._restore_blob, tmp_path / "blobs"
-    arguments = "export", f"{scheme}{tmp_path}/new.fs", "--blob-dir", blobs, "--current", "--cluster", origin
+    restore_blob = Target._restore_blob
     with monkeypatch.context() as patch:
         patch.setattr(Target, "_restore_blob", fill_disk)
-        assert "run the command again" in run(*arguments, status=1)
-    assert "exported: 1 transaction," in run(*arguments)
-    assert list(files(blobs).values()) == [b"content"]
+        assert "run the command again" in export("site", status=1)
+    assert "exported: 1 transaction," in export("site")
+    (tmp_path / "site").rename(tmp_path / "archive")
+    assert "already has files" in export("site", status=2)
+    assert list(files(tmp_path / "blobs").values()) == [b"content"]
 
 
 @pytest.mark.parametrize("kind", NEW_FILES)
