@@ -92,7 +92,10 @@ def require_empty(blob_dir: Path, storage_name: str, *, suffix: str = "") -> Non
 def is_claimed_by(blob_dir: Path, storage_name: str) -> bool:
     """Return whether an unfinished first export to this storage has written the directory's blobs."""
     claim = blob_dir / CLAIM_FILE
-    return claim.exists() and claim.read_bytes() == _hash_name(storage_name)
+    if not claim.exists() or claim.read_bytes() != _hash_name(storage_name):
+        return False
+    # A blob is named after its tid. Several tids show that a program that ignores claims has committed since.
+    return len({each.name for each in blob_dir.rglob(f"*{BLOB_SUFFIX}")}) <= 1
 
 
 def _hash_name(storage_name: str) -> bytes:
@@ -122,8 +125,14 @@ def claim_blob_directory(
         yield
     finally:
         if claim.exists() and not is_empty():
-            claim.unlink()
-            sync_directory(blob_dir)
+            release_claim(blob_dir)
+
+
+def release_claim(blob_dir: Path) -> None:
+    """Remove the directory's claim durably, if it has a claim."""
+    if (claim := blob_dir / CLAIM_FILE).exists():
+        claim.unlink()
+        sync_directory(blob_dir)
 
 
 def prepare_blob_directory(blob_dir: Path) -> None:

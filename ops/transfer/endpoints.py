@@ -10,6 +10,7 @@ RelStorage allows any length.
 from __future__ import annotations
 
 import errno
+import filecmp
 import heapq
 import os
 import shutil
@@ -56,6 +57,7 @@ from .blob_directory import (
     SourceBlobDirectory,
     claim_blob_directory,
     prepare_blob_directory,
+    release_claim,
     require_datafs_layout,
 )
 from .datafs_reader import Corruption, DataFile, NotADataFile, PackBound, Progress, ignore_progress
@@ -350,9 +352,11 @@ class Target(Endpoint):
             self.storage.copyTransactionsFrom(_CopySource(transactions, source), progress=lambda *_: progress())
             return
         with self._sync_afterwards() as record_blob:
-            for transaction in transactions:
+            for index, transaction in enumerate(transactions):
                 with self._explain_full_disk():
                     blob_oids = self._store_transaction(transaction, source)
+                if index == 0 and self._has_blob_directory():  # a killed export must not leave its claim
+                    release_claim(self.list_local_paths()[-1])
                 for oid in blob_oids:
                     record_blob(oid)
                 progress()
@@ -437,9 +441,21 @@ class Target(Endpoint):
             )
         file = self._stage_blob(blob)
         try:
-            self._restore(self.storage.restoreBlob, record, str(file), transaction)
+            if existing := self._find_equal_blob(record, file):
+                # The file may be another storage's. After `restoreBlob`, an abort would delete it.
+                sync_file(existing)
+                self._restore(self.storage.restore, record, "", transaction)
+            else:
+                self._restore(self.storage.restoreBlob, record, str(file), transaction)
         finally:
             file.unlink(missing_ok=True)  # most storages have already moved the file
+
+    def _find_equal_blob(self, record: Any, staged: Path) -> Path | None:
+        """Return the record's file in the blob directory of a Data.fs, if it already has the staged content."""
+        if not self._has_blob_directory() or hasattr(self.storage, "blobhelper"):  # RelStorage has that helper
+            return None
+        path = Path(self._get_blob_helper().getBlobFilename(record.oid, record.tid))
+        return path if path.exists() and filecmp.cmp(path, staged, shallow=False) else None
 
     def _stage_blob(self, source: Any) -> Path:
         """Copy a blob to a temporary file that the storage is allowed to move."""
