@@ -95,7 +95,12 @@ def is_claimed_by(blob_dir: Path, storage_name: str) -> bool:
     if not claim.exists() or claim.read_bytes() != _hash_name(storage_name):
         return False
     # A blob is named after its tid. Several tids show that a program that ignores claims has committed since.
-    return len({each.name for each in blob_dir.rglob(f"*{BLOB_SUFFIX}")}) <= 1
+    return len(list_blob_names(blob_dir)) <= 1
+
+
+def list_blob_names(blob_dir: Path) -> set[str]:
+    """Return the distinct names of the blob files, one for each transaction that has stored blobs."""
+    return {name for _, _, names in os.walk(blob_dir) for name in names if name.endswith(BLOB_SUFFIX)}
 
 
 def _hash_name(storage_name: str) -> bytes:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable
+from contextlib import suppress
 from io import StringIO
 from pathlib import Path
 from typing import Any
@@ -12,10 +13,13 @@ from urllib.parse import parse_qsl
 from raftstorage.ops.output.errors import CommandError
 from raftstorage.proto.addresses import URI_SCHEMES
 from raftstorage.proto.util.extras import missing_extra_message
+from ZODB.blob import BLOB_SUFFIX
 from ZODB.FileStorage import packed_version
 from ZODB.POSException import POSKeyError
+from ZODB.utils import tid_repr
 
-from .blob_directory import is_claimed_by, require_empty
+from .blob_directory import is_claimed_by, list_blob_names, require_empty
+from .datafs_reader import DataFile, NotADataFile
 
 _SCHEMA = """
 <schema>
@@ -101,6 +105,16 @@ def _has_data(path: Path) -> bool:
     return path.exists() and path.stat().st_size > len(packed_version)
 
 
+def _may_own_blobs(path: Path, blob_dir: Path) -> bool:
+    """Return whether the directory's blobs can be this Data.fs's. A blob is named after its transaction."""
+    if not _has_data(path):
+        return is_claimed_by(blob_dir, str(path))
+    names = list_blob_names(blob_dir)
+    with suppress(NotADataFile), DataFile(path) as file:
+        return not names or any(tid_repr(each.tid) + BLOB_SUFFIX in names for each in file.iterator())
+    return False
+
+
 def _protect_files(section: object, before_erase: Callable[[Path], None]) -> None:
     """Raise CommandError if opening a ZConfig section would create a Data.fs, and so delete existing blobs."""
     from ZODB.config import FileStorage as FileStorageSection
@@ -113,9 +127,9 @@ def _protect_files(section: object, before_erase: Callable[[Path], None]) -> Non
         path = Path(config.path)
         if config.create and _has_data(path):
             before_erase(path)
-        elif config.blob_dir and not config.read_only:
+        if config.blob_dir and not config.read_only:
             blob_dir = Path(config.blob_dir)
-            if not path.exists() or (config.create and not is_claimed_by(blob_dir, config.path)):
+            if not path.exists() or (config.create and not _may_own_blobs(path, blob_dir)):
                 require_empty(blob_dir, config.path)
     elif hasattr(config, "getSectionAttributes"):
         for name in config.getSectionAttributes():

@@ -233,6 +233,15 @@ def test_the_create_setting_replaces_a_target_but_never_a_source(location, origi
     assert read_blob(db_address, tmp_path) == b"content"
 
 
+def test_the_create_setting_never_deletes_the_blobs_of_another_database(origin, tmp_path):
+    ZODB.DB(str(tmp_path / "Data.fs")).close()
+    with closing(ZODB.DB(f"{tmp_path}/other.fs", blob_dir=f"{tmp_path}/blobs")) as db, db.transaction() as other:
+        other.root.blob = Blob(b"other")
+    (tmp_path / "new.conf").write_text(FILE_SECTION.format(tmp_path, f"create true\nblob-dir {tmp_path}/blobs\n"))
+    assert "already has files" in run("export", tmp_path / "new.conf", "--cluster", origin, status=2)
+    assert list(files(tmp_path / "blobs").values()) == [b"other"]
+
+
 def test_a_new_file_keeps_its_empty_blob_directory(origin, tmp_path):
     """The directory may be a mount point or a link, or have its own permissions."""
     (tmp_path / "volume/lost+found").mkdir(parents=True)
