@@ -56,13 +56,14 @@ class Site(NamedTuple):
         is_lagging = self.cluster_id == reported.cluster_id and reported._freshness() < self._freshness()
         return self if is_lagging else reported
 
-    def _freshness(self) -> tuple[int, bool]:
-        """Return a value that only increases as a site changes its role.
+    def _freshness(self) -> tuple[int, bool, set[str]]:
+        """Return a value that only increases as a site changes its role or its timeline.
 
         A site accepts writes, is then fenced or becomes a secondary, and accepts writes again only after a later
-        promotion.
+        promotion. A node that is joining or lagging knows only a subset of the timelines, and sets compare by
+        inclusion.
         """
-        return max(self.lineage.promoted, self.lineage.other), not self.accepts_writes
+        return max(self.lineage.promoted, self.lineage.other), not self.accepts_writes, self.timeline_ids
 
 
 def is_successor(theirs: Site, mine: Site | None) -> bool:
