@@ -30,7 +30,10 @@ LEFT_OUT = {
 
 @pytest.fixture(autouse=True)
 def _choose_server_process(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Do not fork ZEO's server if an earlier test has left a RocksDB open: a flush would hang in the child."""
+    """Do not fork ZEO's server if an earlier test has left a RocksDB open: a flush would hang in the child.
+
+    A store whose directory was replaced stays open on purpose, and several tests cause that.
+    """
     if _has_background_threads():
         monkeypatch.setenv("ZEO_PROCESS_TYPE", "spawn")
 

@@ -472,7 +472,8 @@ def check_alerts(hosting: Hosting, expected: str, file: Path) -> None:
         "exp_samples": [{"labels": f'{{alertname="RaftStorage{name}"}}', "value": 1} for name in expected.split()],
     }
     test = {"interval": "4m", "input_series": series, "promql_expr_test": [query]}
-    file.write_text(json.dumps({"rule_files": [str(RULES)], "evaluation_interval": "4m", "tests": [test]}))
+    # The series are constant, so more frequent evaluations would only repeat their results.
+    file.write_text(json.dumps({"rule_files": [str(RULES)], "evaluation_interval": "20m", "tests": [test]}))
     promtool("test", "rules", file)
 
 
