@@ -83,8 +83,13 @@ class SiteWatcher:
 
     @property
     def is_probed(self) -> bool:
-        """Whether a node has responded, or connecting to every node has failed."""
-        return self.site is not None or all(each.replica.last_error for each in self.connections)
+        """Whether a node has reported transactions, or every node has responded or is unreachable.
+
+        One empty node does not show that the site is empty, because that node may be joining.
+        """
+        return self.has_transactions or all(
+            each in self._cluster_ids or each.replica.last_error for each in self.connections
+        )
 
     def hello(self) -> pb.Hello:
         hello = pb.Hello()
@@ -96,7 +101,7 @@ class SiteWatcher:
 
     def on_connected(self, connection: Connection, welcome: pb.Welcome) -> None:
         self._cluster_ids[connection] = welcome.cluster_id
-        self.has_transactions = welcome.last_tid > Z64
+        self.has_transactions |= welcome.last_tid > Z64
         self._update_site(Site(welcome.cluster_id, welcome.leader))
 
     def on_disconnected(self, connection: Connection, error: BaseException | None) -> None:
