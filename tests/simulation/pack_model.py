@@ -42,6 +42,7 @@ class PackModel:
     collected: set[bytes] = field(default_factory=set)
     subscribers: dict[str, tuple[bytes, int]] = field(default_factory=dict)  # position, and time of last progress
     missed: bytes = b""  # tid of the latest pack that did not wait for a subscriber
+    packed_unsubscribed: bytes = b""  # tid of the latest pack before the first subscription
     # pack events since the first subscription
     events: list[tuple[bytes, bytes, tuple[bytes, ...]]] = field(default_factory=list)
     _fragments: dict[bytes, list[pb.Transaction]] = field(default_factory=dict)
@@ -101,6 +102,8 @@ class PackModel:
             self.pack = Pack(command.pack_id, tid, command.collect)
             self.packed.add(tid)
             self._record_event(())
+            if not self.subscribers:
+                self.packed_unsubscribed = tid
             if any(copied < tid for copied, _ in self.subscribers.values()):
                 self.missed = tid
 

@@ -129,8 +129,9 @@ class Subscriber:
             raise Violation(
                 f"a pack to {replay.missed.hex()} did not wait for a subscriber that was making progress"
             )
-        mine = [each for each in self.transactions if each.tid > replay.missed]
-        theirs = [each for each in replay.truth if each.tid > replay.missed]
+        complete_after = max(replay.missed, replay.packed_unsubscribed)
+        mine = [each for each in self.transactions if each.tid > complete_after]
+        theirs = [each for each in replay.truth if each.tid > complete_after]
         if mine != theirs:
             raise Violation(f"the subscriber has {len(mine)} of {len(theirs)} transactions, or incomplete ones")
         packs = [(each.after, each.tid, tuple(each.oids)) for each in self.packs]

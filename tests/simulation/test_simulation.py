@@ -24,6 +24,7 @@ from tests.simulation.crash_points import CRASH_POINTS, PACK_POINTS
 from tests.simulation.invariants import InvariantChecker
 from tests.simulation.node import SimNode
 from tests.simulation.simulation import Plan, Result, Simulation
+from tests.simulation.subscriber import Subscriber
 from tests.simulation.witnesses import WITNESS_SCENARIO
 from tests.simulation.zones import ZONE_SCENARIO
 
@@ -106,6 +107,12 @@ def test_the_checker_follows_a_recovery_that_applies_and_compacts_entries() -> N
     with mock.patch.object(InvariantChecker, "on_started", count_compacted):
         assert not Simulation(Plan.draw(7000179)).run().failure
     assert max(compacted) > 0, "no recovery compacted an unreported entry: choose another seed"
+
+
+def test_the_checker_accepts_a_pack_before_the_first_subscription() -> None:
+    with mock.patch.object(Subscriber, "check", autospec=True, side_effect=Subscriber.check) as check:
+        assert not Simulation(Plan.draw(12310141)).run().failure
+    assert any(call.args[1].packed_unsubscribed for call in check.call_args_list), "choose another seed"
 
 
 @pytest.mark.timeout(600)
