@@ -12,6 +12,7 @@ from functools import cache, partial
 
 from prometheus_client import CollectorRegistry
 from raftstorage.client.cache.memory import OVERHEAD_BYTES, RecordCache
+from raftstorage.client.cluster.calls.blobs import crc32c
 from raftstorage.client.cluster.metrics import Metrics
 from raftstorage.client.cluster.snapshots.invalidations import InvalidationQueue
 from raftstorage.client.cluster.streams.replicas import Environment, Replicas
@@ -47,14 +48,18 @@ def metrics() -> Metrics:
 
 
 class _CarriedSource:
-    """The upload of a carried blob, in one chunk."""
+    """The upload of a carried blob, in one chunk.
+
+    A real leader stores such a chunk in one log entry. The simulator's entries are smaller, so an upload can
+    resume in the middle.
+    """
 
     def __init__(self, blob: CarriedBlob) -> None:
-        self._chunk = Chunk(blob.data, blob.crc32c)
+        self._data = blob.data
 
     def chunk(self, offset: int, max_bytes: int) -> Chunk:
-        assert not offset
-        return self._chunk
+        rest = self._data[offset:]
+        return Chunk(rest, crc32c(rest))
 
 
 class SimInvalidationQueue(InvalidationQueue):
