@@ -12,7 +12,7 @@ link, its data also delays the other replicas' answers. Delays are counted in ti
 stall of the client is not held against a replica.
 
 A replica stays late until it has answered promptly for 3 s. If its reads had to leave the client's zone, one
-prompt answer is enough.
+prompt answer is enough, unless the replica is *flapping*: it became late within 0.5 s of its previous recovery.
 """
 
 from __future__ import annotations
@@ -33,6 +33,9 @@ COMPARE_AFTER_TICKS = 2
 #: A delay counts against its replica until a ping is answered this much later, unless reads have to leave the
 #: client's zone meanwhile, which makes every one of them slow.
 RECENT_SECONDS = 3.0
+#: A replica that is late again this soon after it has recovered is flapping. Every stall keeps a read waiting, so
+#: returning to such a replica gains little or nothing.
+MIN_RECOVERY_SECONDS = 0.5
 #: The best replica is judged by its longest delay in this time. A replica that is prompt only because reads have
 #: left it would otherwise make the others late, and take over all their load.
 BASELINE_SECONDS = 15.0
@@ -148,6 +151,8 @@ class _Delays:
         pinged_at: When the latest ping was sent.
         recent: The longest of the `silences` that still count against the replica. Only an answer changes it, so
             time alone does not end lateness.
+        recovered_at: When an answer last ended the replica's lateness.
+        is_flapping: Whether the replica last became late within MIN_RECOVERY_SECONDS of `recovered_at`.
         silences: The longest silence of each answered ping.
         baselines: The same, except that a ping of at least MIN_LATE_TICKS counts with its whole round trip.
     """
@@ -155,6 +160,8 @@ class _Delays:
     ping: _Ping | None = None
     pinged_at: float = -math.inf
     recent: int = 0
+    recovered_at: float = -math.inf
+    is_flapping: bool = False
     silences: _Samples = field(default_factory=_Samples)
     baselines: _Samples = field(default_factory=_Samples)
     traffic: _Traffic = field(default_factory=_Traffic)
@@ -235,11 +242,13 @@ class LatenessMonitor:
     def record_answer(self, replica: Replica) -> None:
         """Record the answer to a ping."""
         if (delays := self._delays.get(replica.address)) is not None:
-            is_needed = self._is_needed_in_zone(replica)
-            is_first_delay = delays.recent < self._limit
-            delays.record_answer(self._clock(), counts_earlier=not is_needed)
+            may_return_early = self._is_needed_in_zone(replica) and not delays.is_flapping
+            was_late, is_first_delay = replica.is_late, delays.recent < self._limit
+            delays.record_answer(self._clock(), counts_earlier=not may_return_early)
             self._judge()
-            if is_needed and is_first_delay and replica.is_late:  # a stall may just have ended
+            if was_late and not replica.is_late:
+                delays.recovered_at = self._clock()
+            if may_return_early and is_first_delay and replica.is_late:  # a stall may just have ended
                 self._ping(replica, delays)
 
     def forget(self, replica: Replica) -> None:
@@ -278,6 +287,7 @@ class LatenessMonitor:
             was_late = replica.is_late
             replica.is_late = delays.delay >= self._limit
             if replica.is_late and not was_late:
+                delays.is_flapping = self._clock() - delays.recovered_at < MIN_RECOVERY_SECONDS
                 self._report_late(replica)
             elif was_late and not replica.is_late:  # its substitute may be distant
                 self._table.reset_sticky_reader()

@@ -403,6 +403,23 @@ def test_reads_do_not_return_to_a_near_replica_that_stays_late(kind):
     assert client.nodes["b"].requests["ping"] <= client.loop.now + 2
 
 
+@pytest.mark.parametrize(("round_trip", "is_clock_coarse"), [(0.001, False), (0.0001, True)])
+@pytest.mark.parametrize("kind", ["load", "direct load", "read-ahead", "small blob"])
+def test_reads_avoid_a_starved_near_replica_until_it_has_recovered(kind, round_trip, is_clock_coarse):
+    client = create_zoned_client("b")
+    near = client.nodes["b"]
+    near.round_trip, client.loop.is_coarse = round_trip, is_clock_coarse
+    FAULTS["starved"](near)
+    assert sum(each > 0.08 for each in client.repeat(kind, 200)) <= 4
+    near.stalls.clear()
+    client.repeat(kind, 50, pause=0.1)
+    near.stalls.append((client.loop.now - 1, end := client.loop.now + 0.3))
+    while client.loop.now < end:
+        client.read(kind)
+    client.loop.run(0.01)
+    assert max(client.repeat(kind, 20, pause=0.1)) < 0.03, "a single stall is forgiven again"
+
+
 def test_a_replica_stays_late_after_a_stall_if_its_zone_has_a_substitute():
     client = create_zoned_client("ab")
     client.nodes["b"].stalls.append((-1, 0.3))
