@@ -11,7 +11,8 @@ PROFILES = ("plone.app.contenttypes", "plone.app.layout", "plonetheme.barcelonet
 
 def has_site(folder: Any) -> bool:
     """Return whether a Plone site is in this Zope folder, or in a folder below it."""
-    return bool(folder.objectIds("Plone Site")) or any(map(has_site, folder.objectValues("Folder")))
+    subfolders = folder.objectValues(["Folder", "Folder (Ordered)"])
+    return bool(folder.objectIds("Plone Site")) or any(map(has_site, subfolders))
 
 
 root = globals()["app"]  # set by zconsole

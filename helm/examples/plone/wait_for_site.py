@@ -13,7 +13,8 @@ POLL_SECONDS = 2
 
 def has_site(folder: Any) -> bool:
     """Return whether a Plone site is in this Zope folder, or in a folder below it."""
-    return bool(folder.objectIds("Plone Site")) or any(map(has_site, folder.objectValues("Folder")))
+    subfolders = folder.objectValues(["Folder", "Folder (Ordered)"])
+    return bool(folder.objectIds("Plone Site")) or any(map(has_site, subfolders))
 
 
 open_storage, _ = resolve_cluster(os.environ["RAFTSTORAGE_URI"], read_only=True)

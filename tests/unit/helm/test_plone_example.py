@@ -26,6 +26,7 @@ DATABASES = pytest.mark.parametrize(
         pytest.param({"Plone": "Plone Site"}, True, id="default id"),
         pytest.param({"intranet": "Plone Site"}, True, id="other id"),
         pytest.param({"customers": "Folder", "customers/shop": "Plone Site"}, True, id="in a folder"),
+        pytest.param({"sites": "Folder (Ordered)", "sites/shop": "Plone Site"}, True, id="in an ordered folder"),
     ],
 )
 
