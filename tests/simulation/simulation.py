@@ -376,7 +376,12 @@ class Simulation:
                 raise Violation("the subscriber does not catch up after the faults")
         if plan.has_leader_zone:
             self._await_convergence()
-            check_transfers_end(world, self._healthy_members())
+            writer = self.workloads[0]
+            check_transfers_end(
+                world,
+                self._healthy_members(),
+                lambda: self._run_to_completion(writer, writer.probe(), "an idle cluster does not commit"),
+            )
         if self.limits.checks_full_disks:
             self._await_convergence()
             healthy = {node.id: node for node in self._healthy_members()}

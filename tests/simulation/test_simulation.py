@@ -115,6 +115,12 @@ def test_the_checker_accepts_a_pack_before_the_first_subscription() -> None:
     assert any(call.args[1].packed_unsubscribed for call in check.call_args_list), "choose another seed"
 
 
+def test_leadership_reaches_a_voter_whose_last_write_was_slow_after_the_next_commit() -> None:
+    result = Simulation(Plan.draw(31200478)).run()
+    assert not result.failure
+    assert result.counts["slow disks in an idle cluster"], "choose another seed"
+
+
 @pytest.mark.timeout(600)
 def test_every_guarantee_holds() -> None:
     results = {seed: run(seed) for seed in range(SEED_COUNT)}

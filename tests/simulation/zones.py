@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
-from raftstorage.node.replica.transfer_policy import ZoneSettings
+from raftstorage.node.replica.transfer_policy import MIN_SLOW_SECONDS, ZoneSettings
 
 from tests.simulation.node import SimNode
 from tests.simulation.world import Violation, World
@@ -33,10 +33,17 @@ def draw_zones(world: World, node_id: int, *, has_leader_zone: bool) -> ZoneSett
     return ZoneSettings(zone, leader_zone if has_leader_zone else "", HEALTHY_INTERVALS, PAUSE_SECONDS)
 
 
-def check_transfers_end(world: World, nodes: Sequence[SimNode]) -> None:
-    """Raise Violation unless leadership reaches the preferred zone, if it can, and then stays where it is."""
+def check_transfers_end(world: World, nodes: Sequence[SimNode], commit: Callable[[], None]) -> None:
+    """Raise Violation unless leadership reaches the preferred zone, if it can, and then stays where it is.
+
+    A node whose latest writes were slow cannot know that its disk has recovered, until `commit` makes it write.
+    """
     world.log("-- leadership settles")
     world.run(world.now + SETTLE_SECONDS)
+    if any(_reports_slow_disk(node) for node in nodes):
+        world.counts["slow disks in an idle cluster"] += 1
+        commit()
+        world.run(world.now + SETTLE_SECONDS)
     if (leader := _find_leader(nodes)) is None:
         raise Violation("there is no leader long after the faults have ended")
     wanted, voters = leader.zones.leader_zone, leader.driver.membership.voters
@@ -50,6 +57,11 @@ def check_transfers_end(world: World, nodes: Sequence[SimNode]) -> None:
     world.run(world.now + SETTLE_SECONDS)
     if any(node.driver.term > term for node in nodes):
         raise Violation("leadership still moves long after the faults have ended")
+
+
+def _reports_slow_disk(node: SimNode) -> bool:
+    note = node.transfers.local_status().zone_note
+    return note is not None and note.disk_wait_seconds >= MIN_SLOW_SECONDS
 
 
 def _find_leader(nodes: Sequence[SimNode]) -> SimNode | None:
