@@ -57,12 +57,15 @@ class Operation(NamedTuple):
 
 
 class Sample(NamedTuple):
-    """One run of an operation. `loads` counts its loads by the host that was asked first."""
+    """One run of an operation. `reads` counts its read requests by the host that was asked first."""
 
     start: float
     seconds: float
     error: str
-    loads: dict[str, int]
+    reads: dict[str, int]
+
+    def find_share(self, host: str) -> float:
+        return self.reads.get(host, 0) / max(1, sum(self.reads.values()))
 
 
 OPERATIONS: dict[str, Operation] = {}
@@ -182,23 +185,31 @@ def commit_backlog() -> None:
                 connection.transaction_manager.commit()
 
 
-def count_loads() -> Counter[str]:
-    """Return a counter of this process's loads from now on, by the host that the balancer chooses."""
-    loads, choose = Counter(), ReplicaTable.choose_sticky_reader
+def count_reads() -> Counter[str]:
+    """Return a counter of this process's reads from now on, by the host that the balancer chooses first."""
+    reads, choose, choose_sticky = Counter(), ReplicaTable.choose_reader, ReplicaTable.choose_sticky_reader
 
-    def choose_and_count(table, at_least):
-        if replica := choose(table, at_least):
-            loads[replica.address.partition(":")[0]] += 1
+    def count(replica):
+        if replica:
+            reads[replica.address.partition(":")[0]] += 1
         return replica
 
-    ReplicaTable.choose_sticky_reader = choose_and_count
-    return loads
+    def choose_and_count(table, at_least, exclude=(), **options):
+        replica = choose(table, at_least, exclude, **options)
+        return replica if exclude else count(replica)
+
+    def choose_sticky_and_count(table, at_least):
+        total, replica = reads.total(), choose_sticky(table, at_least)
+        return count(replica) if reads.total() == total else replica  # `choose_reader` may have counted it
+
+    ReplicaTable.choose_reader, ReplicaTable.choose_sticky_reader = choose_and_count, choose_sticky_and_count
+    return reads
 
 
 def repeat(name: str, pipe) -> None:
     """Repeat an operation until `pipe` has a message, and then send the samples."""
     prepare, rate, needs_leader, options = OPERATIONS[name]
-    samples, loads = [], count_loads()
+    samples, reads = [], count_reads()
     with connect(is_quiet=not needs_leader, **options) as connection:
         run = prepare(connection)
         run()
@@ -206,13 +217,13 @@ def repeat(name: str, pipe) -> None:
         began = time.monotonic()
         while not pipe.poll(max(0.0, began + random.uniform(0.8, 1.2) / rate - time.monotonic())):
             began, error = time.monotonic(), ""
-            loads.clear()
+            reads.clear()
             try:
                 run()
             except Exception as caught:
                 error = f"{type(caught).__name__}: {caught}"
                 connection.transaction_manager.abort()
-            samples.append(Sample(began, time.monotonic() - began, error, dict(loads)))
+            samples.append(Sample(began, time.monotonic() - began, error, dict(reads)))
         pipe.send(samples)
         signal.pause()  # closing would take CPU time from the operations that are still in progress
 

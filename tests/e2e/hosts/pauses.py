@@ -3,8 +3,9 @@
 All OPERATIONS meet each fault at the same time, each with a new client of its own. A cell of the printed table is
 the median, over the runs, of the longest operation. The nodes keep their data on the disk of $TMPDIR.
 
-A node that catches up shares the clients' cores here, and a page waits for a core at each of its loads. A page
-that misses its target during that fault is therefore judged by how many of its loads went to that node.
+A node that catches up shares the cores of the clients and the other nodes here, so that every request waits for a
+core. A reader that misses its target during that fault is therefore judged by the share of its requests that went
+to that node. Operations that need the leader may take as long as during an election.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from statistics import median
 
 from tests.e2e.hosts.entrances import CALLERS, HAPROXY, LIST
 from tests.e2e.hosts.lab import CLIENTS, MAX_PAUSE_SECONDS, READ_REPLICA, Lab
-from tests.e2e.hosts.operations import OPERATIONS, PAGE_LOADS, QUIET_DATABASE, Sample
+from tests.e2e.hosts.operations import OPERATIONS, QUIET_DATABASE, Sample
 from tests.e2e.hosts.scenarios import scenario, wait_until_caught_up
 from tests.e2e.nemesis.network import NetworkError
 
@@ -31,12 +32,11 @@ ONE_WAY_DELAY_MILLISECONDS = 150
 #: The targets: how much longer than without a fault an operation may take, and how long it may take if it waits
 #: for an election.
 MAX_EXTRA_SECONDS, MAX_ELECTION_SECONDS = 0.25, 1.0
-#: A node that catches up may receive this many loads of a page that misses its target.
-MAX_SLOW_PAGE_LOADS = PAGE_LOADS // 2
+#: A node that catches up may receive this share of the requests of a read that misses its target.
+MAX_SLOW_READ_SHARE = 0.5
 
 LEADER, FOLLOWER, REPLICA = "leader", "follower", "read replica"
 CONTROL, CATCHING_UP = ("no fault", ""), "catching up"
-PAGE = "page"
 FAULTS = {
     "": lambda lab, node: None,
     "killed": lambda lab, node: lab.signal(node, signal.SIGKILL),
@@ -57,8 +57,8 @@ class Measurement:
     def __init__(self, lab: Lab, way: str) -> None:
         self._lab, self._way, self._commands = lab, way, 0
         self._longest: dict[Row, dict[str, list[float]]] = defaultdict(lambda: defaultdict(list))
-        # For each run in which a node caught up: every page's duration, and its loads at that node.
-        self._pages: dict[str, list[list[tuple[float, int]]]] = defaultdict(list)  # by the node's role
+        # By the role of a node that caught up and the reader's name: that node and the samples of each run.
+        self._catch_ups: dict[tuple[str, str], list[tuple[str, list[Sample]]]] = defaultdict(list)
         for client in CLIENTS:  # the campaign's other clients would compete for CPU time
             lab.signal(client, signal.SIGTERM)
         lab.run_command("database", "create", QUIET_DATABASE)
@@ -103,8 +103,9 @@ class Measurement:
             samples = [Sample(*each) for each in rows]
             during = [each for each in samples if each.start + each.seconds >= began]
             self._longest[role, fault][name].append(max((each.seconds for each in during), default=float("inf")))
-            if (fault, name) == (CATCHING_UP, PAGE):
-                self._pages[role].append([(each.seconds, each.loads.get(victim, 0)) for each in during])
+            if fault == CATCHING_UP and not OPERATIONS[name].needs_leader:
+                lab.expect(all(each.reads for each in during), f"the requests of {name} were not counted")
+                self._catch_ups[role, name].append((victim, during))
             for error in {each.error for each in samples if each.error}:
                 lab.expect(False, f"{role} {fault}: {name} failed with {error}")
         lab.log(
@@ -122,19 +123,23 @@ class Measurement:
             for name, runs in cells.items():
                 is_met = median(runs) <= self._find_limit(role, fault, name) * self._lab.time_scale
                 self._lab.expect(is_met, f"{role} {fault}: {name} took {median(runs):.2f} s")
-        for role in self._pages:
-            self._check_slow_pages(role)
+        for role, name in self._catch_ups:
+            self._check_slow_reads(role, name)
 
-    def _check_slow_pages(self, role: str) -> None:
-        """Check the most loads that the returning node received of one slow page, as the median over the runs."""
-        target, runs = self._find_target(PAGE) * self._lab.time_scale, self._pages[role]
-        most = median(max((loads for seconds, loads in run if seconds > target), default=0) for run in runs)
-        total = median(sum(loads for _, loads in run) for run in runs)
+    def _check_slow_reads(self, role: str, name: str) -> None:
+        """Check the returning node's largest share of one slow read's requests, as the median over the runs."""
+        target, runs = self._find_target(name) * self._lab.time_scale, self._catch_ups[role, name]
+        share = median(
+            max((each.find_share(node) for each in samples if each.seconds > target), default=0)
+            for node, samples in runs
+        )
+        total = median(sum(each.reads.get(node, 0) for each in samples) for node, samples in runs)
         text = (
-            f"{role} {CATCHING_UP}: received {total:g} loads, and at most {most:g} of a page over {target:.2f} s"
+            f"{role} {CATCHING_UP}: {name}: received {total:g} requests, and at most {share:.0%} of those of a "
+            f"read over {target:.2f} s"
         )
         print(text, flush=True)
-        self._lab.expect(most <= MAX_SLOW_PAGE_LOADS, text)
+        self._lab.expect(share <= MAX_SLOW_READ_SHARE, text)
 
     def _format_rows(self) -> Iterator[str]:
         yield f"| Seconds, by way of {self._way} | {' | '.join(OPERATIONS)} |"
@@ -145,10 +150,10 @@ class Measurement:
     def _find_limit(self, role: str, fault: str, name: str) -> float:
         if self._way != LIST:  # the faulty node may relay all of a client's connections
             return MAX_PAUSE_SECONDS
-        if (fault, name) == (CATCHING_UP, PAGE):  # `_check_slow_pages` applies the target
-            return MAX_PAUSE_SECONDS
-        if role == LEADER and OPERATIONS[name].needs_leader:
+        if (role == LEADER or fault == CATCHING_UP) and OPERATIONS[name].needs_leader:
             return MAX_ELECTION_SECONDS
+        if fault == CATCHING_UP:  # `_check_slow_reads` applies the target
+            return MAX_PAUSE_SECONDS
         return self._find_target(name)
 
     def _find_target(self, name: str) -> float:
