@@ -16,6 +16,7 @@ import logging
 import pickle
 import shutil
 import sys
+import uuid
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, closing
 from datetime import datetime
@@ -49,6 +50,8 @@ from zope.keyreference.interfaces import IKeyReference
 #: This script uses private attributes, which any other minor version of Plone may have changed.
 TESTED_PLONE_VERSIONS = ("6.1", "6.2")
 MAX_COMMIT_ATTEMPTS = 10
+#: The attribute whose value all translations of an item share, with plone.app.multilingual.
+TRANSLATION_GROUP = "_plone.tg"
 
 is_content = IDexterityContent.providedBy
 
@@ -222,6 +225,7 @@ class Recovery:
             self._restore_versions(new, copier)
             self._restore_redirects(old, new)
             self._restore_rules(new)
+            self._detach_replaced_translation(new)
         for old, new in pairs:
             self._restore_outgoing_relations(old, new, copier)
         for _, new in pairs:
@@ -331,6 +335,15 @@ class Recovery:
                 insert_assignment(rules[name], get_path(new))
             else:
                 self.losses.append(f"the deleted content rule {name} on {get_path(new)}")
+
+    def _detach_replaced_translation(self, new: Any) -> None:
+        """Give `new` its own translation group if another item is now the translation into its language."""
+        group = getattr(aq_base(new), TRANSLATION_GROUP, None)
+        if not (group and new.Language() and "TranslationGroup" in self._site.portal_catalog.indexes()):
+            return
+        if (other := self._find_live(TranslationGroup=group, Language=new.Language())) is not None:
+            setattr(new, TRANSLATION_GROUP, uuid.uuid4().hex)
+            self.losses.append(f"the translations of {get_path(new)}, which now belong to {get_path(other)}")
 
     def _index(self, new: Any) -> None:
         getQueue().index(new)  # indexObject() would change the modification date

@@ -14,9 +14,11 @@ from plone import api
 from plone.app.contentrules.api import assign_rule
 from plone.app.contentrules.rule import Rule
 from plone.app.discussion.interfaces import IConversation
+from plone.app.multilingual.browser.setup import SetupMultilingualSite
 from plone.app.portlets.portlets import news
 from plone.app.redirector.interfaces import IRedirectionStorage
 from plone.app.textfield.value import RichTextValue
+from plone.browserlayer.layer import mark_layer
 from plone.contentrules.engine.interfaces import IRuleStorage
 from plone.namedfile.file import NamedBlobFile, NamedBlobImage
 from plone.portlets.interfaces import IPortletAssignmentMapping, IPortletManager
@@ -25,6 +27,7 @@ from zope.component import createObject, getMultiAdapter, getUtility
 from zope.component.hooks import setSite
 from zope.lifecycleevent import modified
 from zope.lifecycleevent.interfaces import IObjectAddedEvent
+from zope.traversing.interfaces import BeforeTraverseEvent
 
 PROFILES = ("plone.app.contenttypes", "plonetheme.barceloneta", "plone.app.discussion", "plone.volto")
 LARGE_FILE_BYTES = 9 << 20
@@ -49,6 +52,19 @@ def create_site(app: Any) -> Any:
     api.portal.set_registry_record("plone.app.discussion.interfaces.IDiscussionSettings.globally_enabled", True)
     for name in ("ann", "bob"):
         api.user.create(f"{name}@example.org", name, "a long password", roles=("Member", "Contributor"))
+    transaction.commit()
+    return site
+
+
+def create_multilingual_site(app: Any) -> Any:
+    """Create a second site, with the language folders `en` and `de`."""
+    log_in(app)
+    setSite(None)
+    profiles = ("plone.app.contenttypes:default", "plone.app.multilingual:default")
+    setSite(site := addPloneSite(app, "multilingual", extension_ids=profiles))
+    api.portal.get_tool("portal_languages").addSupportedLanguage("de")
+    mark_layer(site, BeforeTraverseEvent(site, app.REQUEST))  # so that new content gets its folder's language
+    SetupMultilingualSite().setupSite(site)
     transaction.commit()
     return site
 

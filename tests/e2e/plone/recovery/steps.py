@@ -15,6 +15,7 @@ from unittest import mock
 import transaction
 from Acquisition import aq_base
 from plone import api
+from plone.app.multilingual.interfaces import ITranslationManager
 from plone.app.redirector.interfaces import IRedirectionStorage
 from plone.app.textfield.value import RichTextValue
 from plone.dexterity.content import ASSIGNABLE_CACHE_KEY
@@ -259,6 +260,22 @@ def check_absolute_link(app: Any) -> None:
     targets = sorted(relation.to_object.getId() for relation in api.relation.get(source=source))
     assert targets == ["deleted", "kept"], targets
     remove(folder)
+
+
+def check_later_translation(app: Any) -> None:
+    """A recovered page becomes the translation again, unless an editor has since translated the original anew."""
+    site = content.create_multilingual_site(app)
+    translations = ITranslationManager(content.add(site["en"], "Document", "prices"))
+    translations.register_translation("de", content.add(site["de"], "Document", "old"))
+    for expected in ("old", "new"):
+        remove(site["de"]["old"])
+        if expected == "new":
+            translations.register_translation("de", content.add(site["de"], "Document", "new"))
+            transaction.commit()
+        output = run_undelete(app, "/multilingual/de/old --commit")
+        assert translations.get_translation("de") == site["de"][expected], output
+        assert ("which now belong to /multilingual/de/new" in output) == (expected == "new"), output
+    assert list(ITranslationManager(site["de"]["old"]).get_translations()) == ["de"]
 
 
 def check_packed(app: Any) -> None:
