@@ -64,8 +64,9 @@ class Sample(NamedTuple):
     error: str
     reads: dict[str, int]
 
-    def find_share(self, host: str) -> float:
-        return self.reads.get(host, 0) / max(1, sum(self.reads.values()))
+    @property
+    def requests(self) -> int:
+        return sum(self.reads.values())
 
 
 OPERATIONS: dict[str, Operation] = {}

@@ -51,6 +51,18 @@ LEADER_FAULTS = ("killed", "stopped", "blackholed")
 Row = tuple[str, str]  # the victim's role, and its fault
 
 
+def find_largest_slow_share(node: str, samples: list[Sample], target: float) -> float:
+    """Return the largest share that `node` received of the requests of a read that took longer than `target`.
+
+    A read of one request cannot be spread over the nodes, and is slow on any node while the cores are busy. It
+    counts only if it also took MAX_EXTRA_SECONDS longer than every read that avoided `node`.
+    """
+    elsewhere = max((each.seconds for each in samples if node not in each.reads), default=0)
+    single_target = max(target, elsewhere + MAX_EXTRA_SECONDS)
+    slow = [each for each in samples if each.seconds > (target if each.requests > 1 else single_target)]
+    return max((each.reads[node] / each.requests for each in slow if node in each.reads), default=0)
+
+
 class Measurement:
     """Runs `operations.py` on one way in, and collects the longest operations."""
 
@@ -129,14 +141,11 @@ class Measurement:
     def _check_slow_reads(self, role: str, name: str) -> None:
         """Check the returning node's largest share of one slow read's requests, as the median over the runs."""
         target, runs = self._find_target(name) * self._lab.time_scale, self._catch_ups[role, name]
-        share = median(
-            max((each.find_share(node) for each in samples if each.seconds > target), default=0)
-            for node, samples in runs
-        )
+        share = median(find_largest_slow_share(node, samples, target) for node, samples in runs)
         total = median(sum(each.reads.get(node, 0) for each in samples) for node, samples in runs)
         text = (
             f"{role} {CATCHING_UP}: {name}: received {total:g} requests, and at most {share:.0%} of those of a "
-            f"read over {target:.2f} s"
+            "slow read"
         )
         print(text, flush=True)
         self._lab.expect(share <= MAX_SLOW_READ_SHARE, text)
