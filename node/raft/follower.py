@@ -37,6 +37,17 @@ def on_heartbeat(core: RaftCore, message: Message) -> None:
     core.send_message(MessageType.HEARTBEAT_REPLY, message.from_node, context=message.context)
 
 
+def acknowledge_committed(core: RaftCore, leader: int) -> None:
+    """Acknowledge all committed entries, although they were not all compared with the leader's.
+
+    The reply has the term of the last entry, so that the leader can detect divergence.
+    """
+    commit = core.commit_index
+    core.send_message(
+        MessageType.APPEND_REPLY, leader, durable=True, log_index=commit, log_term=core.log.term(commit)
+    )
+
+
 def on_append(core: RaftCore, message: Message) -> None:
     """Append the leader's entries if the logs match. Otherwise reject them, with a hint about where to retry.
 
@@ -53,14 +64,7 @@ def on_append(core: RaftCore, message: Message) -> None:
         if not log.is_compacted(index + 1) and term != log.term(index):
             raise LogDiverged(message.from_node, index, term, log.term(index))
         if known > len(entries):
-            commit = core.commit_index
-            core.send_message(
-                MessageType.APPEND_REPLY,
-                message.from_node,
-                durable=True,
-                log_index=commit,
-                log_term=log.term(commit),  # lets the leader detect divergence where this log is compacted
-            )
+            acknowledge_committed(core, message.from_node)
             return
         previous, previous_term, entries = index, term, entries[known:]
     if not log.matches(previous, previous_term):

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
+from . import follower
 from .membership import Membership
 from .tracker import PeerProgress
 from .types import FetchSnapshot, Message, MessageType, Role, SnapshotBase
@@ -29,7 +30,7 @@ def on_offer(core: RaftCore, message: Message) -> None:
     if index > core.commit_index and core.log.matches(index, term):
         core.commit_to(index)  # a snapshot covers the entry, so it is committed
     if index <= core.commit_index:
-        core.send_message(MessageType.APPEND_REPLY, message.from_node, durable=True, log_index=core.commit_index)
+        follower.acknowledge_committed(core, message.from_node)
     else:
         core.fetch = FetchSnapshot(message.from_node, index, term)
 

@@ -43,7 +43,8 @@ def leader_of(entries: int) -> tuple[RaftCore, MemoryLog]:
 @pytest.mark.parametrize(
     "behind", [False, True], ids=["the leader's log is longer", "the leader's log is shorter"]
 )
-def test_the_leader_detects_divergence_where_the_followers_log_is_compacted(behind: bool) -> None:
+@pytest.mark.parametrize("first", [APPEND, MessageType.SNAPSHOT], ids=["append", "snapshot offer"])
+def test_the_leader_detects_divergence_where_the_followers_log_is_compacted(behind, first) -> None:
     """Without this check, the follower would count toward the quorum for entries that it does not have."""
     leader, disk = leader_of(5 if behind else 9)
     newer = MemoryLog((), HardState(2), base=(8, 2))
@@ -59,7 +60,7 @@ def test_the_leader_detects_divergence_where_the_followers_log_is_compacted(behi
             for message in write(follower, newer):
                 leader.step(message)
 
-    follower.step(Message(APPEND, 1, 3, 5, log_index=5, log_term=1))
+    follower.step(Message(first, 1, 3, 5, log_index=5, log_term=1))
     (response,) = write(follower, newer)
     assert (response.type, response.reject, response.log_index, response.log_term) == (ACK, False, 8, 2)
     leader.step(response)
