@@ -85,6 +85,18 @@ class InvariantChecker:
         for entry in self.committed_before_restore[self.preserved_index : self.unconfirmed_copies.pop(node.id)]:
             self._check_committed(node, entry)
 
+    def _adopt_snapshot(self, node: SimNode) -> None:
+        """Treat the entries in the snapshot that the node has installed as committed, if a copy had them."""
+        applied = node.engine.applied_index
+        if len(self.committed) < applied <= max(self.unconfirmed_copies.values(), default=0):
+            for entry in self.committed_before_restore[
+                len(self.committed) : applied
+            ]:  # the restored leader's history survives
+                self._check_committed(node, entry)
+        if applied > len(self.committed):
+            raise Violation(f"{node.name} installs a snapshot at entry {applied}, which no node has applied")
+        self.unconfirmed_copies.pop(node.id, None)
+
     # ---- events from nodes -----------------------------------------------------------------------------
 
     def on_log_opened(self, node: SimNode) -> None:
@@ -97,6 +109,8 @@ class InvariantChecker:
         self._commit[node.id] = 0
         self._applied[node.id] = node.engine.applied_index
         self._tids[node.id] = _last_tids(node)
+        if 0 < self.unconfirmed_copies.get(node.id, 0) < node.engine.applied_index == node.wal.first_index() - 1:
+            self._adopt_snapshot(node)  # the start has completed an interrupted installation
         if node.id in self.unconfirmed_copies:
             self.unconfirmed_copies[node.id] = self.unconfirmed_copies[node.id] or node.engine.applied_index
             return
@@ -113,14 +127,7 @@ class InvariantChecker:
         applied = node.engine.applied_index
         if applied <= self._applied[node.id]:
             raise Violation(f"a snapshot takes {node.name} back to entry {applied}")
-        if len(self.committed) < applied <= max(self.unconfirmed_copies.values(), default=0):
-            for entry in self.committed_before_restore[
-                len(self.committed) : applied
-            ]:  # the restored leader's history survives
-                self._check_committed(node, entry)
-        if applied > len(self.committed):
-            raise Violation(f"{node.name} installs a snapshot at entry {applied}, which no node has applied")
-        self.unconfirmed_copies.pop(node.id, None)
+        self._adopt_snapshot(node)
         self._applied[node.id] = applied
         self._tids[node.id] = _last_tids(node)
         self._compare_digest(node)

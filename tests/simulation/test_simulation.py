@@ -121,6 +121,10 @@ def test_leadership_reaches_a_voter_whose_last_write_was_slow_after_the_next_com
     assert result.counts["slow disks in an idle cluster"], "choose another seed"
 
 
+def test_the_checker_accepts_a_restored_nodes_snapshot_that_a_restart_installs() -> None:
+    assert not Simulation(Plan.draw(31400003, ("set back",))).run().failure
+
+
 @pytest.mark.timeout(600)
 def test_every_guarantee_holds() -> None:
     results = {seed: run(seed) for seed in range(SEED_COUNT)}
