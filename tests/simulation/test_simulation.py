@@ -23,6 +23,7 @@ from tests.simulation.contenders import RESERVATION_SCENARIO
 from tests.simulation.crash_points import CRASH_POINTS, PACK_POINTS
 from tests.simulation.invariants import InvariantChecker
 from tests.simulation.node import SimNode
+from tests.simulation.restores import RESTORE_SCENARIO
 from tests.simulation.simulation import Plan, Result, Simulation
 from tests.simulation.subscriber import Subscriber
 from tests.simulation.witnesses import WITNESS_SCENARIO
@@ -122,7 +123,7 @@ def test_leadership_reaches_a_voter_whose_last_write_was_slow_after_the_next_com
 
 
 def test_the_checker_accepts_a_restored_nodes_snapshot_that_a_restart_installs() -> None:
-    assert not Simulation(Plan.draw(31400003, ("set back",))).run().failure
+    assert not Simulation(Plan.draw(31400003, (RESTORE_SCENARIO,))).run().failure
 
 
 @pytest.mark.timeout(600)

@@ -263,7 +263,7 @@ def check_absolute_link(app: Any) -> None:
 
 
 def check_later_translation(app: Any) -> None:
-    """A recovered page becomes the translation again, unless an editor has since translated the original anew."""
+    """A recovered page becomes the translation again, unless an editor has since added another translation."""
     site = content.create_multilingual_site(app)
     translations = ITranslationManager(content.add(site["en"], "Document", "prices"))
     translations.register_translation("de", content.add(site["de"], "Document", "old"))
