@@ -44,7 +44,9 @@ def leader_of(entries: int) -> tuple[RaftCore, MemoryLog]:
     "behind", [False, True], ids=["the leader's log is longer", "the leader's log is shorter"]
 )
 @pytest.mark.parametrize("first", [APPEND, MessageType.SNAPSHOT], ids=["append", "snapshot offer"])
-def test_the_leader_detects_divergence_where_the_followers_log_is_compacted(behind, first) -> None:
+def test_the_leader_detects_divergence_where_the_followers_log_is_compacted(
+    behind: bool, first: MessageType
+) -> None:
     """Without this check, the follower would count toward the quorum for entries that it does not have."""
     leader, disk = leader_of(5 if behind else 9)
     newer = MemoryLog((), HardState(2), base=(8, 2))
