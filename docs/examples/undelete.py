@@ -226,6 +226,7 @@ class Recovery:
             self._restore_redirects(old, new)
             self._restore_rules(new)
             self._detach_replaced_translation(new)
+            self._share_assets(new)
         for old, new in pairs:
             self._restore_outgoing_relations(old, new, copier)
         for _, new in pairs:
@@ -344,6 +345,15 @@ class Recovery:
         if (other := self._find_live(TranslationGroup=group, Language=new.Language())) is not None:
             setattr(new, TRANSLATION_GROUP, uuid.uuid4().hex)
             self.losses.append(f"the translations of {get_path(new)}, which now belong to {get_path(other)}")
+
+    def _share_assets(self, new: Any) -> None:
+        """Make a language-independent folder (LIF) share its contents with the other languages again."""
+        if new.portal_type != "LIF" or new.objectCount() or (other := self._find_live(portal_type="LIF")) is None:
+            return
+        for name in ("_tree", "_count", "_mt_index", "__annotations__"):
+            setattr(new, name, getattr(aq_base(other), name))
+        for item in walk(new):  # the catalog has an entry for each asset in each language
+            self._index(item)
 
     def _index(self, new: Any) -> None:
         getQueue().index(new)  # indexObject() would change the modification date

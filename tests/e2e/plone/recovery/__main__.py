@@ -65,7 +65,8 @@ class Operator:
         self.type(f"{self._admin} raftstorage database create shop && raftstorage backup keygen backup.key")
         checks = "check_cases check_undone check_later_redirect check_later_view check_absolute_link"
         self.type(f"{STEPS} create check_unversioned build {checks} delete")
-        self.type(f"{STEPS} check_later_translation")  # creates a second site, in a process of its own
+        # These steps use a second site, in a process of its own.
+        self.type(f"{STEPS} check_later_translation check_shared_assets")
 
     def recover_from_history(self) -> None:
         before = self._list_transactions()

@@ -278,6 +278,20 @@ def check_later_translation(app: Any) -> None:
     assert list(ITranslationManager(site["de"]["old"]).get_translations()) == ["de"]
 
 
+def check_shared_assets(app: Any) -> None:
+    """A recovered language folder shares the assets that editors upload before and after the recovery."""
+    site = app.multilingual
+    remove(site["de"])
+    content.add(site["en"]["assets"], "Image", "before", image=content.make_image("red"))
+    transaction.commit()
+    output = run_undelete(app, "/multilingual/de --commit")
+    assert output.endswith("Committed.\n"), output
+    content.add(site["en"]["assets"], "Image", "after", image=content.make_image("red"))
+    found = sorted(brain.getObject().getId() for brain in api.content.find(site["de"], portal_type="Image"))
+    assert found == ["after", "before"], found
+    transaction.commit()
+
+
 def check_packed(app: Any) -> None:
     """The folder of `check_cases` was deleted before the pack, so the script must advise the backup."""
     output = run_undelete(app, "/Plone/cases --commit")
