@@ -112,7 +112,8 @@ class Databases:
 
     def __init__(self, node: SimNode) -> None:
         self.disk = NodeDisk(node)
-        self.disk.make_directory(DIRECTORY)
+        self.disk.make_directory(DIRECTORY / INITIAL_DATABASE)
+        self.disk.sync_directory(DIRECTORY)
         self.disk.sync_directory(Path("/"))
         self._node = node
         self._stores = {INITIAL_DATABASE: node.new_store(self.disk)}

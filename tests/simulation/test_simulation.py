@@ -126,6 +126,11 @@ def test_the_checker_accepts_a_restored_nodes_snapshot_that_a_restart_installs()
     assert not Simulation(Plan.draw(31400003, (RESTORE_SCENARIO,))).run().failure
 
 
+def test_a_first_snapshot_survives_a_crash_in_its_activation_and_a_later_power_cut() -> None:
+    """The node crashes before it syncs the rename of its `database` file, so the next start must sync it."""
+    assert not Simulation(Plan.draw(31500177)).run().failure
+
+
 @pytest.mark.timeout(600)
 def test_every_guarantee_holds() -> None:
     results = {seed: run(seed) for seed in range(SEED_COUNT)}
