@@ -138,10 +138,19 @@ class Release:
         for name in names:
             while not _has_recovered(pod := self._api.find(self._pod_path(name)), self._victims[name], fault):
                 if pod is not None and (_is_missing_claim(pod) or _is_backing_off(pod)):
-                    self._delete(pod)
+                    self._delete_stuck_pod(pod)
                 if time.monotonic() > deadline:
                     raise CommandError(f"pod {name} is not ready {RECOVERY_TIMEOUT_SECONDS:.0f} s after the fault")
                 time.sleep(_POLL_SECONDS)
+
+    def _delete_stuck_pod(self, pod: Object) -> None:
+        """Delete a pod that cannot start, unless Kubernetes has removed or replaced the pod since it was read."""
+        try:
+            self._delete(pod)
+        except CommandError:
+            current = self._api.find(self._pod_path(pod["metadata"]["name"]))
+            if current is not None and current["metadata"]["uid"] == pod["metadata"]["uid"]:
+                raise
 
     def _pod_path(self, name: str) -> str:
         return f"{self._namespace_path}/pods/{quote(name)}"

@@ -97,3 +97,32 @@ def test_pod_with_a_missing_claim_is_deleted_again() -> None:
     api = Fake(RUNNING, KILLED, pod("old", "b", ready=True), pending, pod("newer", "c", ready=True))
     api.run(Fault.LOSE_DISK)
     assert api.deleted == [("data-demo-0", ""), ("demo-0", "old"), ("demo-0", "new")]
+
+
+class RejectingFake(Fake):
+    """A fake API that rejects each deletion of a pod, as Kubernetes does if the pod's UID has changed."""
+
+    def delete(self, path, **options):
+        if "/pods/" in path:
+            raise CommandError("Kubernetes rejected DELETE (409)")
+
+
+BACKING_OFF = pod("old", "a", state={"waiting": {"reason": "CrashLoopBackOff"}})
+REPLACEMENT = pod("new", "b", ready=True)
+
+
+@pytest.mark.parametrize("after_rejection", [None, pod("new", "b")], ids=["gone", "replaced"])
+def test_healing_continues_if_a_stuck_pod_disappears_before_its_deletion(after_rejection):
+    api = RejectingFake(RUNNING, KILLED, BACKING_OFF, after_rejection, pod("new", "b"), REPLACEMENT)
+    api.run(Fault.KILL)
+    assert api.states == [REPLACEMENT]
+
+
+@pytest.mark.parametrize(
+    ("fault", "last_state"),
+    [(Fault.KILL, BACKING_OFF), (Fault.STOP, REPLACEMENT), (Fault.LOSE_DISK, REPLACEMENT)],
+    ids=["the stuck pod remains", "the drill stopped no pod", "the new pod may have the old disk"],
+)
+def test_any_other_rejected_deletion_fails_the_drill(fault, last_state):
+    with pytest.raises(CommandError, match="409"):
+        RejectingFake(RUNNING, KILLED, last_state).run(fault)
