@@ -123,12 +123,24 @@ def test_leadership_reaches_a_voter_whose_last_write_was_slow_after_the_next_com
 
 
 def test_the_checker_accepts_a_restored_nodes_snapshot_that_a_restart_installs() -> None:
-    assert not Simulation(Plan.draw(31400003, (RESTORE_SCENARIO,))).run().failure
+    on_started, adopted = InvariantChecker.on_started, []
+
+    def record_adoption(checker: InvariantChecker, node: SimNode) -> None:
+        was_unconfirmed = node.id in checker.unconfirmed_copies
+        on_started(checker, node)
+        adopted.append(was_unconfirmed and node.id not in checker.unconfirmed_copies)
+
+    with mock.patch.object(InvariantChecker, "on_started", record_adoption):
+        assert not Simulation(Plan.draw(31400003, (RESTORE_SCENARIO,))).run().failure
+    assert any(adopted), "no restart installed a restored node's snapshot: choose another seed"
 
 
 def test_a_first_snapshot_survives_a_crash_in_its_activation_and_a_later_power_cut() -> None:
     """The node crashes before it syncs the rename of its `database` file, so the next start must sync it."""
-    assert not Simulation(Plan.draw(31500177)).run().failure
+    plan = Plan.draw(31500177)
+    assert not Simulation(plan).run().failure
+    with mock.patch("tests.simulation.snapshots.remove_stale_databases"):  # this function makes the sync
+        assert "rejects an intact directory" in Simulation(plan).run().failure, "choose another seed"
 
 
 @pytest.mark.timeout(600)
