@@ -108,7 +108,7 @@ for each_fault in FAULTS:
         register(each_fault, each_role)
 
 
-@scenario(has_entrances=True)
+@scenario(has_crowd=True, has_entrances=True)
 def ways_crowd(lab):
     """HAProxy and the leader are killed under forty clients of one process. HAProxy restarts after 1 s."""
     lab.skips_etcd = True

@@ -55,6 +55,7 @@ class Layout:
 
     nodes: int = 3
     flags: tuple[str, ...] = ()
+    has_crowd: bool = False  # the scenario's own clients need the CPU, so the ways in get no writers
     has_entrances: bool = False
     has_ext4: bool = False
     has_far_node: bool = False
@@ -67,6 +68,10 @@ class Layout:
     @property
     def balancers(self) -> tuple[str, ...]:
         return BALANCERS if self.has_entrances else (HAPROXY,) * self.has_haproxy
+
+    @property
+    def ways_with_writers(self) -> tuple[str, ...]:
+        return WAYS if self.has_entrances and not self.has_crowd else ()
 
 
 class Runs(NamedTuple):
@@ -178,9 +183,8 @@ class Lab(ExitStack):
             self._start_site()
         if self.layout.balancers:
             self.entrances.create(self.layout.balancers)
-        if self.layout.has_entrances:
-            for way in WAYS:
-                self.start_program(f"writers-{way}", CALLERS[way], "run_counters", way, WRITERS_PER_WAY, way=way)
+        for way in self.layout.ways_with_writers:
+            self.start_program(f"writers-{way}", CALLERS[way], "run_counters", way, WRITERS_PER_WAY, way=way)
         think_seconds = 1.0 if self.layout.has_entrances else 0.12  # the ways in have their own clients
         for number, client in enumerate(CLIENTS):
             self.start_program(client, client, "run_client", client, think_seconds)
@@ -348,7 +352,7 @@ class Lab(ExitStack):
     def have_clients_worked_since(self, moment: float) -> bool:
         events = history.read_events(self.directory)
         done = {(e["client"], e["operation"]) for e in events if e["result"] == "ok" and e["end"] > moment}
-        ways = WAYS if self.layout.has_entrances else ()
+        ways = self.layout.ways_with_writers
         expected = {(f"{way}-{number}", "count") for way in ways for number in range(WRITERS_PER_WAY)}
         return done >= expected | {(client, operation) for client in CLIENTS for operation in ("write", "read")}
 
