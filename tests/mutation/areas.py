@@ -320,7 +320,8 @@ SAFETY_AREAS = (
         ),
         Group(
             "ops/backups/adoption ops/backups/backup_set ops/backups/cluster_catalog ops/backups/set_job",
-            "ops/backups/test_adoption ops/backups/test_backup_set* ops/backups/test_set_job*",
+            """ops/backups/test_adoption ops/backups/test_backup_set* ops/backups/test_set_job*
+            ops/backups/test_cut_rules""",
         ),
         Group(
             "ops/backups/refusals ops/backups/source_site ops/backups/subscribers",
@@ -332,6 +333,11 @@ SAFETY_AREAS = (
             """ops/backups/test_job* ops/backups/test_writer* ops/backups/test_lost_writes ops/backups/test_traffic
             ops/backups/test_unusual_transactions""",
         ),
+    ),
+    Area(
+        "transfer",
+        "an import or an export copies every transaction, and destroys nothing that it did not write",
+        Group("ops/transfer ops/oid_map", "ops/transfer ops/test_oid_map ops/test_power_cuts"),
     ),
 )
 
@@ -531,7 +537,7 @@ OTHER_AREAS = (
             ../e2e/cli/test_inspection""",
         ),
         Group("ops/sites ops/commands/sites", "ops/sites"),
-        Group("ops/transfer ops/oid_map ops/commands/import_export", "ops/transfer ops/test_oid_map"),
+        Group("ops/commands/import_export", "ops/transfer"),
         Group("ops/commands/blobs", "ops/tier"),
         Group("ops/commands/backup_all", "../e2e/cli/test_backup_all ops/backups/test_lost_writes"),
         Group(
