@@ -1,5 +1,6 @@
 """Draw mutants of safety-critical code, and run their nearest tests.
 
+    python -m tests.mutation guards build/guards --since REVISION  # draws, runs and reports; repeat it to resume
     python -m tests.mutation draw build/first --seed 1 --count 300
     python -m tests.mutation draw build/order --seed 1 --count 60 --kinds swap variable wait
     python -m tests.mutation run build/first       # resumes if it was interrupted
@@ -27,6 +28,7 @@ from pathlib import Path
 from tests.mutation.areas import ROOT, SAFETY_AREAS
 from tests.mutation.baseline import Baseline
 from tests.mutation.campaign import Campaign, DrawnMutant, load_reasons, print_report
+from tests.mutation.guards import GUARD_KINDS, GUARDED_MODULES
 from tests.mutation.mutants import KINDS, find_sites
 from tests.mutation.sandbox import open_sandbox
 from tests.mutation.trial import try_nearest_tests, try_tests
@@ -37,15 +39,24 @@ def parse_arguments() -> argparse.Namespace:
         "python -m tests.mutation", description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     commands = parser.add_subparsers(dest="command", required=True)
-    draw = commands.add_parser("draw", help="start a campaign")
+    guards = commands.add_parser(
+        "guards",
+        help="try every guard of the modules that protect data",
+        description="; ".join(f"`{kind}` {effect}" for kind, effect in GUARD_KINDS.items()),
+    )
+    draw = commands.add_parser("draw", help="start a campaign with a random sample of all mistakes")
     run = commands.add_parser("run", help="try the mutants that have no verdict")
     report = commands.add_parser("report", help="print survivors and the score")
-    for command in (draw, run, report):
+    for command in (guards, draw, run, report):
         command.add_argument("directory", type=Path, help="holds the campaign's draw and verdicts")
     for command in (run, report):
         command.add_argument(
             "--area", nargs="+", choices=[area.name for area in SAFETY_AREAS], help="only these areas"
         )
+    parser.set_defaults(area=None, only=None, survivors=False, tests=None, first=False)
+    guards.add_argument("--since", metavar="REVISION", help="only the guards that have changed since this commit")
+    for command in (guards, run, report):
+        command.add_argument("--group", nargs="+", choices=GUARDED_MODULES, help="only these groups of guards")
     draw.add_argument("--seed", type=int, default=1)
     draw.add_argument("--count", type=int, default=300)
     kinds = "; ".join(f"`{kind}` {effect}" for kind, effect in KINDS.items())
@@ -57,9 +68,10 @@ def parse_arguments() -> argparse.Namespace:
     again.add_argument("--only", nargs="+", metavar="ID", help="try these mutants, even if they have a verdict")
     again.add_argument("--survivors", action="store_true", help="try the survivors that have no reason again")
     run.add_argument("--tests", nargs="+", help="run these files or tests instead, and record no verdict")
-    run.add_argument(
-        "--baseline", type=Path, help="the baseline's cache (default: `baseline` beside the directory)"
-    )
+    for command in (guards, run):
+        command.add_argument(
+            "--baseline", type=Path, help="the baseline's cache (default: `baseline` beside the directory)"
+        )
     report.add_argument("--first", action="store_true", help="use each mutant's first verdict, not its latest")
     return parser.parse_args()
 
@@ -67,10 +79,13 @@ def parse_arguments() -> argparse.Namespace:
 def select_mutants(campaign: Campaign, options: argparse.Namespace) -> list[DrawnMutant]:
     """Return the mutants that the command concerns, area by area."""
     areas = options.area or [area.name for area in SAFETY_AREAS]
-    drawn = campaign.load_mutants()
-    mutants = [mutant for area in areas for mutant in drawn if mutant.area == area]
-    if options.command == "report":
-        return mutants
+    drawn = [mutant for mutant in campaign.load_mutants() if not options.group or mutant.group in options.group]
+    return [mutant for area in areas for mutant in drawn if mutant.area == area]
+
+
+def select_trials(campaign: Campaign, options: argparse.Namespace) -> list[DrawnMutant]:
+    """Return the mutants that the command must try."""
+    mutants = select_mutants(campaign, options)
     if options.only:
         if unknown := set(options.only) - {mutant.id for mutant in mutants}:
             sys.exit(f"not among the drawn mutants: {' '.join(unknown)}")
@@ -85,7 +100,7 @@ def select_mutants(campaign: Campaign, options: argparse.Namespace) -> list[Draw
 
 
 def run_mutants(campaign: Campaign, options: argparse.Namespace) -> None:
-    selected = select_mutants(campaign, options)
+    selected = select_trials(campaign, options)
     with open_sandbox(ROOT) as sandbox:
         cache = options.baseline or options.directory.parent / "baseline"
         baseline = Baseline(cache, sandbox, [module for area in SAFETY_AREAS for module in area.modules])
@@ -112,16 +127,20 @@ def main() -> int:
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # so that the tests' processes are killed too
     campaign = Campaign(options.directory)
     if options.command == "draw":
+        if campaign.is_drawn:
+            sys.exit(f"{options.directory} already has a campaign: choose another directory")
         excluded = {mutant.id for earlier in options.exclude for mutant in Campaign(earlier).load_mutants()}
         campaign.draw(options.seed, options.count, options.kinds, excluded)
-    elif options.command == "run":
+        return 0
+    if options.command == "run":
+        run_mutants(campaign, options)
+        return 0
+    if options.command == "guards":
+        campaign.draw_guards(options.since)
         run_mutants(campaign, options)
     else:
         print(campaign.describe_draw())
-        return int(
-            not print_report(select_mutants(campaign, options), campaign.load_verdicts(first=options.first))
-        )
-    return 0
+    return int(not print_report(select_mutants(campaign, options), campaign.load_verdicts(first=options.first)))
 
 
 if __name__ == "__main__":

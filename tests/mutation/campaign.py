@@ -10,7 +10,8 @@ from dataclasses import asdict, dataclass
 from pathlib import Path
 
 from tests.mutation.areas import ROOT, SAFETY_AREAS
-from tests.mutation.mutants import draw, find_sites
+from tests.mutation.guards import GUARD_KINDS, find_changed_guards, find_guard_group, find_guards
+from tests.mutation.mutants import Mutant, draw, find_sites
 from tests.mutation.trial import Verdict
 
 REASONS = Path(__file__).with_name("reasons")
@@ -28,8 +29,18 @@ class DrawnMutant:
     function: str
     diff: str
 
+    @property
+    def group(self) -> str:
+        """The report's row: the group of guarded modules for a guard, and otherwise the area."""
+        return find_guard_group(self.module) if self.kind in GUARD_KINDS else self.area
+
     def __str__(self) -> str:
         return f"{self.id} {self.kind} {self.area} {self.module} {self.function}"
+
+
+def _map_areas() -> dict[str, str]:
+    """Return the area of each module that may be mutated."""
+    return {module: area.name for area in SAFETY_AREAS for module in area.modules}
 
 
 class Campaign:
@@ -37,24 +48,40 @@ class Campaign:
         self._draw = directory / "draw.json"
         self._verdicts = directory / "verdicts.jsonl"
 
+    @property
+    def is_drawn(self) -> bool:
+        return self._draw.exists()
+
     def draw(self, seed: int, count: int, kinds: Sequence[str], excluded: set[str]) -> None:
-        areas = {module: area.name for area in SAFETY_AREAS for module in area.modules}
-        sources = {module: (ROOT / module).read_bytes() for module in areas}
-        sites = [site for module, source in sources.items() for site in find_sites(module, source)]
-        drawn = []
-        for each in draw(sites, seed, count, kinds, excluded):
-            diff = each.format_diff(sources[each.module])
+        sites = [site for module in _map_areas() for site in find_sites(module, (ROOT / module).read_bytes())]
+        mutants = draw(sites, seed, count, kinds, excluded)
+        candidates = ", ".join(f"{sum(site[0].kind == kind for site in sites)} {kind}" for kind in kinds)
+        self._save_draw(f"seed {seed} drew {len(mutants)} mutants from these sites: {candidates}", mutants)
+
+    def draw_guards(self, since: str | None) -> None:
+        """Take every guard, or those that have changed since a git revision.
+
+        This replaces an earlier draw. A guard that has not changed since that draw keeps its verdict.
+        """
+        mutants = []
+        for module in filter(find_guard_group, _map_areas()):
+            source = (ROOT / module).read_bytes()
+            mutants += find_changed_guards(ROOT, module, since) if since else find_guards(module, source)
+        mutants.sort(key=lambda mutant: list(GUARD_KINDS).index(mutant.kind))
+        self._save_draw(f"{len(mutants)} guards" + (f" have changed since {since}" if since else ""), mutants)
+
+    def _save_draw(self, description: str, mutants: Iterable[Mutant]) -> None:
+        areas, drawn = _map_areas(), []
+        for each in mutants:
+            diff = each.format_diff((ROOT / each.module).read_bytes())
             drawn.append(DrawnMutant(each.id, each.kind, areas[each.module], each.module, each.function, diff))
-        candidates = {kind: sum(site[0].kind == kind for site in sites) for kind in kinds}
         self._draw.parent.mkdir(parents=True, exist_ok=True)
-        with self._draw.open("x") as file:
-            json.dump({"seed": seed, "sites": candidates, "mutants": list(map(asdict, drawn))}, file, indent=1)
-        print(self.describe_draw())
+        fields = {"description": description, "mutants": list(map(asdict, drawn))}
+        self._draw.write_text(json.dumps(fields, indent=1))
+        print(description)
 
     def describe_draw(self) -> str:
-        fields = json.loads(self._draw.read_text())
-        sites = ", ".join(f"{count} {kind}" for kind, count in fields["sites"].items())
-        return f"seed {fields['seed']} drew {len(fields['mutants'])} mutants from these sites: {sites}"
+        return json.loads(self._draw.read_text())["description"]
 
     def load_mutants(self) -> list[DrawnMutant]:
         return [DrawnMutant(**fields) for fields in json.loads(self._draw.read_text())["mutants"]]
@@ -98,7 +125,7 @@ def _print_table(heading: str, rows: Iterable[tuple[str, Counter[str]]]) -> None
 def print_report(mutants: Sequence[DrawnMutant], verdicts: Mapping[str, Verdict]) -> bool:
     """Print the unexplained survivors and the scores. Returns whether every mutant was caught or explained."""
     reasons = load_reasons()
-    by_area: dict[str, Counter[str]] = {}
+    by_group: dict[str, Counter[str]] = {}
     by_kind: dict[str, Counter[str]] = {}
     for mutant in mutants:
         verdict = verdicts.get(mutant.id, Verdict("pending", ""))
@@ -107,10 +134,10 @@ def print_report(mutants: Sequence[DrawnMutant], verdicts: Mapping[str, Verdict]
             columns.append(reasons.get(mutant.id, "unexplained"))
             if mutant.id not in reasons:
                 print(f"\n{mutant}\n{verdict.detail}\n{mutant.diff}")
-        by_area.setdefault(mutant.area, Counter()).update(columns)
+        by_group.setdefault(mutant.group, Counter()).update(columns)
         by_kind.setdefault(mutant.kind, Counter()).update(columns)
-    total = sum(by_area.values(), Counter())
-    _print_table("area", by_area.items())
+    total = sum(by_group.values(), Counter())
+    _print_table("modules", by_group.items())
     _print_table("kind", [*sorted(by_kind.items()), ("total", total)])
     print(f"\ncaught {_format_score(total)} of the mutants that may change behaviour")
     return not total["pending"] and not total["unexplained"]

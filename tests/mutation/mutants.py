@@ -192,7 +192,7 @@ def _drop_wait(node: ast.AST) -> list[str]:
     return []
 
 
-class _Source:
+class Source:
     def __init__(self, text: bytes) -> None:
         self.text = text
         self.lines = text.splitlines(keepends=True)
@@ -211,7 +211,7 @@ class _Change(NamedTuple):
     replacements: list[str]
 
 
-def _find_swaps(node: ast.AST, bound: dict[ast.stmt, set[str]], source: _Source) -> Iterator[_Change]:
+def _find_swaps(node: ast.AST, bound: dict[ast.stmt, set[str]], source: Source) -> Iterator[_Change]:
     for block in list_blocks(node):
         for first, second in itertools.pairwise(block):
             if not _is_exempt(first) and not _is_exempt(second) and can_swap(first, second, bound[first]):
@@ -220,7 +220,7 @@ def _find_swaps(node: ast.AST, bound: dict[ast.stmt, set[str]], source: _Source)
                 yield _Change("swap", first, slice(one.start, other.stop), [swapped.decode()])
 
 
-def _find_function_changes(function: Function, source: _Source) -> Iterator[_Change]:
+def _find_function_changes(function: Function, source: Source) -> Iterator[_Change]:
     bound, variables = find_bound_names(function), Variables(function)
     for node, statement in _walk(function, function):
         for kind, replacements in (
@@ -238,7 +238,7 @@ def _find_function_changes(function: Function, source: _Source) -> Iterator[_Cha
             yield from _find_swaps(node, bound, source)
 
 
-def _find_changes(source: _Source) -> Iterator[tuple[str, int, _Change]]:
+def _find_changes(source: Source) -> Iterator[tuple[str, int, _Change]]:
     """Yield each site's function, statement index and change."""
     tree = ast.parse(source.text)
     for name, function in list_functions(tree):
@@ -254,7 +254,7 @@ def _find_changes(source: _Source) -> Iterator[tuple[str, int, _Change]]:
 
 def find_sites(module: str, text: bytes) -> Iterator[list[Mutant]]:
     """Yield the mutants of each site in a module."""
-    source = _Source(text)
+    source = Source(text)
     seen: Counter[str] = Counter()
     for function, index, (kind, statement, span, replacements) in _find_changes(source):
         site = (module, function, source.lines[statement.lineno - 1].strip(), text[span].split(), replacements[0])
