@@ -111,7 +111,7 @@ def main(
         bool, typer.Option("--version", callback=_print_version, is_eager=True, help="Show the version and exit.")
     ] = False,
 ) -> None:
-    """RaftStorage: a replicated, fault-tolerant object database.
+    """RaftStorage: a replicated storage for ZODB, the Python object database.
 
     Run `raftstorage COMMAND --help` for a command's options and examples. In the optional embedded mode, give
     embedded:DIR instead of a cluster's addresses.
