@@ -93,3 +93,10 @@ def test_site_numbers_steps_as_the_sources_do(site: Path) -> None:
 def test_site_builds_without_warnings_or_external_assets(site: Path) -> None:
     assert "CommitOutcomeUnknown" in (site / "search" / "search_index.json").read_text("utf-8")
     assert not re.findall(r'<(?:link|script|img)[^>]+"(?:https?:)?//', (site / "index.html").read_text("utf-8"))
+
+
+def test_site_leads_to_the_repairs_in_the_changelog(site: Path) -> None:
+    assert "Repair damage from 0.8.0" in (site / "search" / "search_index.json").read_text("utf-8")
+    assert '<a href="../../changelog/">changelog</a>' in (site / "operations/upgrading/index.html").read_text(
+        "utf-8"
+    )
