@@ -21,7 +21,7 @@ from raftstorage.ops.arguments.options import (
     time_option,
 )
 from raftstorage.ops.connect.storages import locate_siblings, open_client, require_existing
-from raftstorage.ops.output.terminal import cli_command, echo, print_json
+from raftstorage.ops.output.terminal import cli_command, echo, print_json, print_result
 from raftstorage.proto.tids import MAX_TID, TIME_FORMAT_HELP, Z64, parse_oid, parse_point_in_time, parse_tid
 from raftstorage.proto.util.text import format_count
 
@@ -87,17 +87,32 @@ def show(
         typer.Argument(
             metavar="OID|TID", help="16 hexadecimal digits. An oid may also be written as 0x1f or in decimal."
         ),
-    ],
+    ] = "",
     at: Annotated[str, time_option(f"Show the object as of this time: {TIME_FORMAT_HELP}.")] = "",
     revisions: Annotated[int, typer.Option(min=1, help="Maximum number of revisions to list.")] = 20,
+    sizes: Annotated[
+        bool,
+        typer.Option(
+            "--sizes",
+            help="Show what takes the space in the whole database: bytes by class, and the largest objects. "
+            "This reads every record, but no blob.",
+        ),
+    ] = False,
     as_json: JsonOption = False,
     addresses: DatabaseOption = DEFAULT_ADDRESSES,
     wait_timeout: ClusterTimeout = 10.0,
 ) -> None:
-    """Show an object (class, references, sizes, history) or a transaction and its records.
+    """Show an object (class, references, sizes, history), a transaction and its records, or what takes the space.
 
     No application classes are imported.
     """
+    if sizes:
+        if name or at:
+            raise ValueError("--sizes covers the whole database as it is now: omit OID|TID and --at")
+        _show_sizes(addresses, wait_timeout, as_json)
+        return
+    if not name:
+        raise ValueError("there is nothing to show: give an oid, a tid or --sizes")
     if at:
         parse_point_in_time(at)  # validate the time before connecting
     parse_oid(name)
@@ -110,6 +125,14 @@ def show(
             print_json(found)
         else:
             echo("\n".join(module.format_lines(found)))
+
+
+def _show_sizes(addresses: str, wait_timeout: float, as_json: bool) -> None:
+    with open_client(addresses, wait_timeout, "show", inspect_only=True) as storage:
+        from raftstorage.ops.inspection.sizes import measure_sizes
+
+        report = measure_sizes(storage)
+    print_result("\n".join(report.format_lines()), report.as_json(), as_json)
 
 
 @cli_command

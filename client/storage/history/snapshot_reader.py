@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 from raftstorage.client.cluster import Call, Cluster
@@ -59,18 +59,21 @@ class SnapshotReader:
 
     def load_before(self, oids: Iterable[bytes], tid: bytes) -> dict[bytes, ObjectRevision]:
         """Return each object's latest revision before `tid`, which may be a deletion."""
-        found: dict[bytes, ObjectRevision] = {}
+        return dict(self.iter_before(oids, tid))
+
+    def iter_before(self, oids: Iterable[bytes], tid: bytes) -> Iterator[tuple[bytes, ObjectRevision]]:
+        """Yield the items of `load_before` in any order, with only one response in memory at a time."""
         left = list(oids)
         while len(left) > 1:
             some, rest = left[:MAX_LOAD_MANY_OIDS], left[MAX_LOAD_MANY_OIDS:]
-            found.update(self._load_many(some, tid))
+            found = self._load_many(some, tid)
+            yield from found.items()
             missing = [oid for oid in some if oid not in found]
             if len(missing) == len(some):
-                found.update((oid, self._load_one(oid, tid)) for oid in missing)
+                yield from ((oid, self._load_one(oid, tid)) for oid in missing)
                 missing = []
             left = missing + rest  # these did not fit into the response
-        found.update((oid, self._load_one(oid, tid)) for oid in left)
-        return found
+        yield from ((oid, self._load_one(oid, tid)) for oid in left)
 
     def _load_many(self, oids: Sequence[bytes], tid: bytes) -> dict[bytes, ObjectRevision]:
         call = Call("load_many", pb.LoadMany(oids=oids, before=tid, at_least=self._point))
