@@ -103,11 +103,12 @@ def check_scale(objects: Release) -> None:
     delete_claims = "kubectl delete pvc data-objects-raftstorage-3 data-objects-raftstorage-4"
     with objects.writer():
         objects.upgrade("--set scaleGuard.enabled=true")
+        revision = objects.sh(manual.span("helm history")).strip().splitlines()[-1].split()[0]
         objects.sh(manual.block("replicaCount=5"))
         objects.wait_ready(5)
         assert objects.roles() == ["voter"] * 5
         assert "could lose the quorum" in objects.sh(f"{scale}=2", fails=True)
-        objects.sh(manual.span("helm rollback"))
+        objects.sh(manual.span("helm rollback", REVISION=revision))
         objects.wait_ready(3)
         assert objects.roles() == THREE_VOTERS
         objects.sh(f"{delete_claims}; {scale}=5")

@@ -99,6 +99,8 @@ def install_site(objects: Release, namespace: str, **more_values: object) -> tup
 
 
 def wait_for_service(release: Release) -> None:
+    """Wait for Plone's Service, and turn off its sticky sessions: one client must reach both pods."""
+    release.sh("""kubectl patch service plone -p '{"spec":{"sessionAffinity":"None"}}'""")
     rules = f"iptables-save -t nat | grep -c '{release.namespace}/plone:http ->' || true"
     eventually(lambda: release.sh(rules) != "0\n", "the service")
 

@@ -79,6 +79,9 @@ kind: Service
 metadata: {name: plone}
 spec:
   selector: {app: plone}
+  # A resumable upload keeps its parts in one pod. An Ingress usually bypasses this setting, and needs its own sticky
+  # sessions. A proxy that connects to this Service counts as one client, and so uses only one pod.
+  sessionAffinity: ClientIP
   ports: [{name: http, port: 8080, targetPort: http}]
 ---
 apiVersion: policy/v1

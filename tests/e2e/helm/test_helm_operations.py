@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
+import re
 import shutil
+import subprocess
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -18,6 +20,7 @@ from raftstorage.proto import SOFTWARE_VERSION
 from tests.e2e.api_server import ApiServer, Object
 from tests.e2e.charts import CHART, Manifests, notes, one, parse, pods_of, run, template
 from tests.e2e.helm.value_matrix import MATRIX
+from tests.kubernetes import manual
 
 NAME = "demo-raftstorage"
 RULES = "PrometheusRule"
@@ -167,14 +170,37 @@ def test_a_drill_finds_all_nodes_of_the_release(helm: str) -> None:
     }
 
 
-def test_drill_targets_one_of_several_clusters_in_a_release(helm: str, tmp_path: Path) -> None:
-    """A parent chart can create several clusters."""
-    names = ["orders", "stock"]
+def make_umbrella_chart(tmp_path: Path, names: list[str]) -> Path:
     chart = tmp_path / "site"
     shutil.copytree(CHART, chart / "charts" / "raftstorage")
     needed = [{"name": "raftstorage", "version": SOFTWARE_VERSION, "alias": name} for name in names]
     about = {"apiVersion": "v2", "name": "site", "version": "1.0.0", "dependencies": needed}
     (chart / "Chart.yaml").write_text(yaml.safe_dump(about))
+    return chart
+
+
+@pytest.mark.parametrize("own", ["raftstorage", "blog"])
+def test_the_manual_deletes_only_the_claims_of_one_cluster(helm: str, tmp_path: Path, own: str) -> None:
+    names = ["raftstorage", "blog"]
+    values = [f"{name}.readReplicas.count=1" for name in names]
+    manifests = parse(template(helm, values, chart=make_umbrella_chart(tmp_path, names)))
+    mocks = 'helm() { :; }; kubectl() { [ "$1 $2 $3" != "delete pvc -l" ] || echo "$4"; }\n'
+    script = manual.block("kubectl patch pv ").replace("objects", "demo").replace("raftstorage", own)
+    selector = subprocess.check_output(["bash", "-ec", mocks + script], text=True)
+    terms = re.findall(r"([\w./]+)(?:=([\w-]+)| in \((.*?)\))", selector)
+    selected = {
+        name
+        for (_, name), each in manifests.items()
+        for claim in each.get("spec", {}).get("volumeClaimTemplates", ())
+        if all(claim["metadata"]["labels"][key] in (value or several).split(",") for key, value, several in terms)
+    }
+    assert selected == {f"demo-{own}", f"demo-{own}-replica"}
+
+
+def test_drill_targets_one_of_several_clusters_in_a_release(helm: str, tmp_path: Path) -> None:
+    """A parent chart can create several clusters."""
+    names = ["orders", "stock"]
+    chart = make_umbrella_chart(tmp_path, names)
     manifests = parse(template(helm, [f"{name}.drill.enabled=true" for name in names], chart=chart))
     with ApiServer(made(manifests)) as api_server:
         api = KubeApi(api_server.options[1])
