@@ -60,7 +60,8 @@ from raftstorage.node.embedded.spawn import is_daemon_starting, spawn_daemon, sp
 from raftstorage.node.monitoring.database_metrics import DatabaseSample
 from raftstorage.node.monitoring.metrics import NodeMetrics
 from raftstorage.node.options import check_limits
-from raftstorage.node.process.runtime import StallMonitor, run_in_thread, start_background_task
+from raftstorage.node.process.runtime import run_in_thread, start_background_task
+from raftstorage.node.process.stalls import StallMonitor
 from raftstorage.node.raft.membership import Member
 from raftstorage.node.raft.types import Config
 from raftstorage.node.replica.admission import Amount

@@ -30,7 +30,7 @@ from raftstorage.node.diagnostics.status import MAX_STALL_SECONDS
 from raftstorage.node.engine.types import EngineError
 from raftstorage.node.monitoring.database_metrics import DatabaseCollector, DatabaseSample
 from raftstorage.node.monitoring.http import start_http_server
-from raftstorage.node.process.runtime import StallMonitor
+from raftstorage.node.process.stalls import StallMonitor
 from raftstorage.node.raft.quorum import spare_voters
 from raftstorage.node.raft.types import Role
 from raftstorage.node.replica.admission import Amount

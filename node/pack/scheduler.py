@@ -9,6 +9,7 @@ from contextlib import AbstractContextManager
 
 from raftstorage.node.engine.types import ApplyResult
 from raftstorage.node.pack.packer import SUBSCRIBER_TIMEOUT_SECONDS, Packer, SubscriberWaitPolicy
+from raftstorage.node.process.stalls import timed_work
 from raftstorage.node.raft.types import Entry, Role, RoleChange
 from raftstorage.node.replica.database import DatabaseDriver
 from raftstorage.node.transactions.errors import failure_event
@@ -49,6 +50,7 @@ class PackSlices:
             self._handle.cancel()
             self._handle = None
 
+    @timed_work("a step of a pack")
     def _run_next(self) -> None:
         self._handle = None
         run_slice = next(iter(self._waiting))

@@ -3,7 +3,6 @@
 - Background tasks and threads, and aborting the process after a fatal error.
 - The connection limit, derived from the open-files limit. Each connection needs a file descriptor, and a
   node that cannot open its log must exit.
-- Detection of event loop stalls, which delay everything that the node does.
 - Returning freed memory to the operating system.
 """
 
@@ -46,14 +45,6 @@ RESERVED_FILES = 768
 MIN_CONNECTIONS, MAX_CONNECTIONS = 64, 11_000
 
 T = TypeVar("T")
-
-#: A tick that is late by more than STALL_SECONDS counts as a stall. Beyond LOGGED_STALL_SECONDS it is also logged.
-STALL_SECONDS = 0.05
-LOGGED_STALL_SECONDS = 0.2
-#: Minimum interval between two log lines about stalls.
-LOG_INTERVAL_SECONDS = 10.0
-#: The maximum lag is reported for one to two windows of this length, so that a scrape once a minute sees it.
-MAX_LAG_WINDOW_SECONDS = 60.0
 
 #: Interval between calls to malloc_trim. A call takes about 1 ms for every 10 MiB that it releases.
 TRIM_INTERVAL_SECONDS = 5.0
@@ -127,55 +118,6 @@ async def run_in_thread(function: Callable[[], T]) -> T:
 
     start_thread(run, "raftstorage-embedded")
     return await future
-
-
-class StallMonitor:
-    """Tracks event loop lag, and logs long stalls at logging level `level`.
-
-    `record_lag` must be called on the event loop. `max_lag` may be called from any thread, by any number of
-    readers.
-    """
-
-    def __init__(self, level: int = logging.WARNING) -> None:
-        self._level = level
-        self._max_lag = self._previous_max_lag = 0.0  # in the current and the previous window
-        self._window_end = 0.0
-        self._next_log_time = 0.0
-        self._unlogged_stalls = 0
-        self._max_unlogged_lag = 0.0
-
-    def max_lag(self) -> float:
-        """Return the maximum lag in seconds over the current and the previous window.
-
-        Each window lasts MAX_LAG_WINDOW_SECONDS.
-        """
-        return max(self._max_lag, self._previous_max_lag)
-
-    def record_lag(self, seconds: float, now: float) -> bool:
-        """Record that a tick was `seconds` late, and return whether that counts as a stall.
-
-        `now` is monotonic time.
-        """
-        if now >= self._window_end:
-            # After a long pause the previous value is too old to report.
-            self._previous_max_lag = self._max_lag if now < self._window_end + MAX_LAG_WINDOW_SECONDS else 0.0
-            self._max_lag, self._window_end = 0.0, now + MAX_LAG_WINDOW_SECONDS
-        self._max_lag = max(self._max_lag, seconds)
-        if seconds > LOGGED_STALL_SECONDS:
-            self._unlogged_stalls += 1
-            self._max_unlogged_lag = max(self._max_unlogged_lag, seconds)
-        if self._unlogged_stalls and now >= self._next_log_time:
-            log.log(
-                self._level,
-                "the event loop stalled for %.0f ms, and the node answered no calls during that time: "
-                "the machine is short of CPU or memory, or the application that runs the node is "
-                "blocking the loop",
-                self._max_unlogged_lag * 1000,
-                extra={"stalls": self._unlogged_stalls},
-            )
-            self._next_log_time = now + LOG_INTERVAL_SECONDS
-            self._unlogged_stalls, self._max_unlogged_lag = 0, 0.0
-        return seconds > STALL_SECONDS
 
 
 def load_malloc_trim() -> Callable[[], object] | None:

@@ -4,16 +4,29 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
+from google.protobuf.message import DecodeError
 from raftstorage.node.engine.addressing import is_catalog_entry
 from raftstorage.node.engine.databases import Databases
 from raftstorage.node.engine.types import ApplyResult
-from raftstorage.node.raft.types import Entry
+from raftstorage.node.raft.types import Entry, EntryKind
+from raftstorage.proto import storage_pb2 as pb
 
 #: Length of a time slice; no further entry is started once it has passed. One entry takes a few milliseconds at
 #: most.
 SLICE_SECONDS = 0.005
+
+
+def describe_slice(applied: Sequence[tuple[Entry, ApplyResult]]) -> str:
+    """Describe a slice for the log. If one entry was slow, it is the last, because it has used up the slice."""
+    entry = applied[-1][0]
+    kind = entry.kind.name.lower()
+    if entry.kind is EntryKind.COMMAND:
+        with suppress(DecodeError):
+            kind = pb.Command.FromString(entry.data).WhichOneof("kind") or kind
+    earlier = f" and {len(applied) - 1} before it" if len(applied) > 1 else ""
+    return f"applying log entry {entry.index} ({kind}){earlier}"
 
 
 class Applier:

@@ -14,6 +14,7 @@ import time
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
+from time import perf_counter
 from typing import Any, NoReturn
 
 from raftstorage.node.engine.addressing import (
@@ -26,6 +27,7 @@ from raftstorage.node.engine.copies.epochs import LEADER_ID_BYTES
 from raftstorage.node.engine.databases import Databases
 from raftstorage.node.engine.store.kv import KeyValueStore
 from raftstorage.node.engine.types import ApplyResult
+from raftstorage.node.process.stalls import record_work, timed_work
 from raftstorage.node.raft.core import RaftCore
 from raftstorage.node.raft.membership import Change, Membership
 from raftstorage.node.raft.types import (
@@ -41,7 +43,7 @@ from raftstorage.node.raft.types import (
     SnapshotBase,
 )
 from raftstorage.node.replica.admission import PendingIO
-from raftstorage.node.replica.apply import Applier
+from raftstorage.node.replica.apply import Applier, describe_slice
 from raftstorage.node.replica.log_writer import DurableLog, Fatal, LogWriter, WriterFactory, reject_snapshot
 from raftstorage.node.replica.state import DriverView, Observer, Transport
 from raftstorage.node.replica.waiters import LeadershipLost, ReadWaiters, RoleWaiters, wait_with_timeout
@@ -558,6 +560,7 @@ class Driver(DriverView):
         elif self._running:
             self._pump()
 
+    @timed_work("installing a Raft snapshot")
     def _on_snapshot_installed(self) -> None:
         """Switch the databases to the snapshot's state, now that the log durably starts after the snapshot."""
         if self._installing is None:
@@ -576,7 +579,7 @@ class Driver(DriverView):
 
     def _apply(self, entries: Sequence[Entry]) -> bool:
         """Apply entries for one time slice and notify the listeners. Returns False if nothing could be applied."""
-        begin = self._clock()
+        begin, begun = self._clock(), perf_counter()  # the first clock may be simulated
         applied = self._applier.apply_slice(entries)
         if not applied:
             return False
@@ -603,6 +606,7 @@ class Driver(DriverView):
                 for ready in self.on_ready:
                     ready()
                 self._role_waiters.wake()
+        record_work(begun, describe_slice, applied)
         return True
 
     def _notify_views(self, applied: Sequence[tuple[Entry, ApplyResult]]) -> None:

@@ -20,6 +20,7 @@ from raftstorage.node.engine.databases import Databases
 from raftstorage.node.engine.store.kv import KeyValueStore
 from raftstorage.node.engine.store.rocksdb import RocksStore
 from raftstorage.node.engine.types import Checkpoint, EngineError, EngineWriteError
+from raftstorage.node.process.stalls import timed_work
 from raftstorage.node.raft.membership import Membership
 from raftstorage.node.raft.types import FetchSnapshot, SnapshotBase
 from raftstorage.node.replica.driver import Driver
@@ -205,7 +206,8 @@ async def checkpoint(driver: Driver, initial_membership: Membership, directory: 
     await driver.flush()
     with driver.pause_applying():
         await driver.flush()  # flush what was applied during the first flush
-        made = driver.databases.checkpoint(directory)
+        with timed_work("creating a Raft snapshot"):
+            made = driver.databases.checkpoint(directory)
     if made.finish is not None:
         await driver.in_thread(made.finish)
     return replace(made, membership=made.membership or initial_membership.encode())

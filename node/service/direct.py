@@ -13,6 +13,7 @@ import grpc
 from raftstorage.node.engine.engine import Engine
 from raftstorage.node.monitoring.metrics import NodeMetrics
 from raftstorage.node.process.runtime import connection_limit
+from raftstorage.node.process.stalls import describe_request, record_work
 from raftstorage.node.replica.budgets import Budget, Share
 from raftstorage.node.rpc.auth import CALLER
 from raftstorage.node.rpc.server import InvalidRequest, ServerCall
@@ -98,6 +99,7 @@ class _DirectStream:
             is_readable = load.at_least <= server.engine.state.written_tid >= server.engine.sites.readable_from
             if is_readable and not load.siblings:
                 found = server.engine.reader.try_load(load.oid, load.before)
+                record_work(begun, describe_request, call)
                 if found is not None:
                     session.idle_messages = 0
                     event = pb.Event()

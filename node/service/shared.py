@@ -11,6 +11,7 @@ from raftstorage.node.diagnostics.backups import lacks_job_backup
 from raftstorage.node.monitoring.database_metrics import DatabaseSample
 from raftstorage.node.monitoring.metrics import NodeMetrics
 from raftstorage.node.pack.scheduler import PackSlices
+from raftstorage.node.process.stalls import timed_work
 from raftstorage.node.replica.admission import MAX_QUEUED_WRITES, AdmissionLimits, Amount, DrainRate
 from raftstorage.node.replica.budgets import Budgets
 from raftstorage.node.replica.driver import Driver
@@ -77,6 +78,7 @@ class Ticker:
             self._handle.cancel()
             self._handle = None
 
+    @timed_work("the periodic check of timeouts and idle uploads")
     def _tick(self) -> None:
         loop = asyncio.get_running_loop()
         self._handle = loop.call_later(self._seconds, self._tick)

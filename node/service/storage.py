@@ -15,6 +15,7 @@ import time
 from collections.abc import AsyncIterator, Callable, Collection, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
+from time import perf_counter
 from typing import Any
 
 import grpc
@@ -30,6 +31,7 @@ from raftstorage.node.pack.packer import SUBSCRIBER_TIMEOUT_SECONDS
 from raftstorage.node.pack.scheduler import PackScheduler
 from raftstorage.node.peers.clock import ClockReport
 from raftstorage.node.process.runtime import connection_limit
+from raftstorage.node.process.stalls import describe_request, record_work
 from raftstorage.node.raft.types import Entry, Role, RoleChange
 from raftstorage.node.replica.admission import DISK_FULL_RETRY_MS, AdmissionLimits, Amount
 from raftstorage.node.replica.budgets import Share
@@ -688,6 +690,7 @@ class StorageService(storage_pb2_grpc.StorageServicer):
         `was_deferred` is True if the request has already waited in the queue of deferred requests.
         """
         driver, kind, session, request = self._driver.node, responder.kind, responder.session, responder.request
+        begun = perf_counter()
         try:
             problem = kind.check(request) if responder.id else invalid("a request id must be greater than 0")
             if problem is not None:
@@ -715,6 +718,8 @@ class StorageService(storage_pb2_grpc.StorageServicer):
         except Exception:
             log.exception("a request failed", extra={"call": responder.call})
             responder(failure_event(pb.INTERNAL, "internal error while handling this request; see the node's log"))
+        finally:
+            record_work(begun, describe_request, responder.call)
         return None
 
     def _dispatch_deferred(self, responder: Responder) -> None:

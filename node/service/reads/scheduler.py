@@ -20,6 +20,7 @@ from typing import Any
 
 from raftstorage.node.engine.engine import Engine
 from raftstorage.node.engine.types import DatabaseDropped, EngineError
+from raftstorage.node.process.stalls import timed_work
 from raftstorage.node.replica.admission import Amount
 from raftstorage.node.replica.budgets import Budget, Share
 from raftstorage.node.replica.database import DatabaseDriver
@@ -182,6 +183,7 @@ class ReadScheduler:
         if not self._slice_scheduled:
             self._serve_due()
 
+    @timed_work("reads that had waited for a commit")
     def _serve_due(self) -> None:
         begin, skipped, served = self._clock(), 0, False
         while skipped < len(self._due):
@@ -257,6 +259,7 @@ class ReadScheduler:
             return False
         return True
 
+    @timed_work("a step of a long read")
     def _continue_read(self, steps: Steps, reply: Reply, finished: asyncio.Future[None]) -> None:
         try:
             if not self._run_step(steps, reply):

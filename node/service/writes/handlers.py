@@ -14,6 +14,7 @@ from pathlib import Path
 
 from raftstorage.node.engine.commits.validation import check_oid_limit
 from raftstorage.node.engine.types import ApplyResult, CommandRejected
+from raftstorage.node.process.stalls import timed_work
 from raftstorage.node.raft.types import Entry, NotLeader, Role
 from raftstorage.node.replica.admission import Amount, WriteKind
 from raftstorage.node.replica.budgets import Budget, Budgets, Share
@@ -428,6 +429,7 @@ class WriteHandlers:
             self._slice_scheduled = True
             asyncio.get_running_loop().call_soon(self._run_slice)
 
+    @timed_work("a step of a large or queued commit")
     def _run_slice(self) -> None:
         self._slice_scheduled = False
         self._assembler.free_queue.free_some()
