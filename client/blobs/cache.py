@@ -37,6 +37,7 @@ FetchBlob = Callable[[bytes, bytes, int], int]
 FetchChecksum = Callable[[bytes, bytes], tuple[int, int]]
 
 STAGING_DIRECTORY = ".work"
+GROWTH_FILE = f"{STAGING_DIRECTORY}/growth"
 CLUSTER_MARKER = ".cluster"
 TIMELINE_MARKER = ".history"
 CORRUPT_SUFFIX = ".corrupt"
@@ -109,7 +110,7 @@ class BlobDirectory:
             self.fshelper.create()
             remove_abandoned(Path(self.temp_dir))
             if size is not None and not shared:
-                self._evictor = CacheEvictor(base, size, check_percent, self._staging.try_lock)
+                self._evictor = CacheEvictor(base, size, check_percent, self._staging.try_lock, base / GROWTH_FILE)
         except BaseException:
             self._staging.close()
             raise

@@ -12,6 +12,7 @@ from pathlib import Path
 from raftstorage.client.accounts import skip_failed_cleanup
 from raftstorage.client.locks import FileLock
 
+from .growth import GrowthCounter
 from .layout import CACHE_FILE_NAME
 
 log = logging.getLogger(__name__)
@@ -25,13 +26,18 @@ CLOSING_IDLE_SECONDS = 0.1
 class CacheEvictor:
     """Evicts files from a blob cache in a background thread, to keep the cache near `size` bytes.
 
-    The directory is scanned whenever `check_percent` percent of `size` has been added, and again later if
-    the scan had to keep files that were in use. `try_lock(name)` tries to acquire a named lock, and returns None
-    if another thread or process holds it.
+    The directory is scanned whenever all processes together have added `check_percent` percent of `size`, which
+    they count in `growth_file`, and again later if the scan had to keep files that were in use. `try_lock(name)`
+    tries to acquire a named lock, and returns None if another thread or process holds it.
     """
 
     def __init__(
-        self, directory: Path, size: int, check_percent: int, try_lock: Callable[[str], FileLock | None]
+        self,
+        directory: Path,
+        size: int,
+        check_percent: int,
+        try_lock: Callable[[str], FileLock | None],
+        growth_file: Path,
     ) -> None:
         if size < 0 or not 0 <= check_percent < 100:
             raise ValueError(
@@ -39,11 +45,11 @@ class CacheEvictor:
                 "more, and the percentage from 0 to 99"
             )
         self._directory = directory
-        self._scan_interval_bytes = size * check_percent // 100
-        self._target_bytes = size - self._scan_interval_bytes
+        scan_interval_bytes = size * check_percent // 100
+        self._target_bytes = size - scan_interval_bytes
         self._try_lock = try_lock
         self._mutex = threading.Lock()
-        self._added_bytes = 0
+        self._growth = GrowthCounter(growth_file, scan_interval_bytes)
         self._thread: threading.Thread | None = None
         self._closed = threading.Event()
         self._needs_scan = False  # the latest scan was skipped, or had to keep files that were in use
@@ -52,8 +58,8 @@ class CacheEvictor:
     def record_added(self, size: int) -> None:
         """Record that a file of `size` bytes was added, and start a scan if one is due."""
         with self._mutex:
-            self._added_bytes += size
-            due = self._added_bytes >= self._scan_interval_bytes
+            self._growth.add(size)
+            due = self._growth.is_scan_due()
         if due:
             self._start_scan()
 
@@ -64,10 +70,10 @@ class CacheEvictor:
             thread = self._thread
         if thread is not None:
             thread.join()
-        if self._needs_scan or self._added_bytes >= max(1, self._scan_interval_bytes):
+        if self._needs_scan or self._growth.is_scan_due():
             time.sleep(CLOSING_IDLE_SECONDS)
             self._scan(CLOSING_IDLE_SECONDS)
-            self._needs_scan, self._added_bytes = False, 0
+            self._needs_scan = False
 
     def _start_scan(self) -> None:
         with self._mutex:
@@ -77,20 +83,12 @@ class CacheEvictor:
 
     def _run(self) -> None:
         while True:
-            with self._mutex:
-                self._added_bytes, added = 0, self._added_bytes
             has_scanned = self._scan(MIN_IDLE_SECONDS)
             if has_scanned and self._needs_scan and not self._closed.wait(MIN_IDLE_SECONDS):
                 continue
             with self._mutex:
-                if not has_scanned:
-                    # Another process is scanning, or locking failed. Retry when the next file is added.
-                    self._added_bytes += added
-                if (
-                    not has_scanned
-                    or self._added_bytes < max(1, self._scan_interval_bytes)
-                    or self._closed.is_set()
-                ):
+                # If another process is scanning, or locking failed, retry when the next file is added.
+                if not has_scanned or not self._growth.is_scan_due() or self._closed.is_set():
                     self._thread = None
                     return
 
@@ -103,6 +101,9 @@ class CacheEvictor:
                 can_scan = lock is not None
             except PermissionError:  # another account has left the lock file, which only avoids duplicate scans
                 can_scan = True
+            if can_scan:
+                with self._mutex:
+                    self._growth.reset()
             self._needs_scan = (
                 not can_scan
                 or evict_files(self._directory, self._target_bytes, self._try_lock, min_idle) > self._target_bytes

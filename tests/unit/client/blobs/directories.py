@@ -48,5 +48,5 @@ def stray_files(directory: Path) -> list[str]:
         for path in directory.rglob("*")
         if path.is_file()
         and path.suffix not in (".blob", ".lock")
-        and path.name not in (".layout", ".cluster", ".history")
+        and path.name not in (".layout", ".cluster", ".history", "growth")
     )

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import errno
 import os
+import random
+import threading
 import time
 from collections.abc import Callable
 from pathlib import Path
@@ -11,6 +13,7 @@ from typing import Any
 
 import pytest
 from raftstorage.client.blobs import BlobDirectory, eviction
+from raftstorage.client.blobs.cache import GROWTH_FILE
 from raftstorage.client.blobs.eviction import evict_files
 from raftstorage.client.locks import FileLock
 from ZODB.utils import p64
@@ -136,6 +139,40 @@ def test_a_cache_stays_near_its_size(
     assert 5 <= len(committed_oids(tmp_path / "blobs")) <= 10
     with blobs.open(p64(committed_oids(tmp_path / "blobs")[0]), SERIAL) as file:
         assert len(file.read()) == 100
+
+
+def wait_for_scans() -> None:
+    for thread in threading.enumerate():
+        if thread.name == "raftstorage-blob-cache":
+            thread.join()
+
+
+def measure_peak(workers: list[BlobDirectory]) -> int:
+    """Let each of `workers` download one blob, and return the largest number of files that the cache held."""
+    peak = 0
+    for number, worker in enumerate(workers):
+        wait_for_scans()
+        directory = worker.load(p64(997 * number), SERIAL).parent  # the same for all these oids
+        peak = max(peak, len(list(directory.iterdir())))
+    return peak
+
+
+@pytest.mark.parametrize("order", ["in turn", "at random"])
+def test_sixteen_workers_keep_a_shared_cache_within_its_size(opened, order):
+    workers = [opened(size=100 * 100) for _ in range(16)] * 20
+    if order == "at random":
+        random.Random(0).shuffle(workers)
+    assert 95 <= measure_peak(workers) <= 100
+
+
+@pytest.mark.parametrize("obstacle", [os.symlink, os.link, lambda _, path: path.mkdir()])
+def test_a_worker_that_cannot_share_its_count_still_evicts(opened, tmp_path, obstacle):
+    worker = opened(size=20 * 100)
+    wait_for_scans()
+    (other := tmp_path / "other").touch()
+    obstacle(other, tmp_path / "blobs" / GROWTH_FILE)
+    assert measure_peak([worker] * 50) <= 21
+    assert other.read_bytes() == b""
 
 
 def test_an_oversized_cache_is_shrunk_when_opened(opened: Callable[..., BlobDirectory], tmp_path: Path) -> None:
