@@ -19,9 +19,10 @@ from raftstorage.ops.output.errors import EXIT_NO_RESPONSE, CommandError
 from raftstorage.ops.output.terminal import echo
 from raftstorage.ops.sites.decision import Decision, decide_cluster_promotion
 from raftstorage.ops.sites.fencing import NotPrimary, describe_distrust, require_switchover_source
+from raftstorage.ops.sites.missing import find_missing_databases
 from raftstorage.ops.sites.pairing import SiteCatalog, SiteDatabase, pair_databases
 from raftstorage.ops.sites.promote import Switchover, new_takeover_id
-from raftstorage.ops.sites.replicator import switch_source
+from raftstorage.ops.sites.replicator import EXPECTED_ERRORS, switch_source
 from raftstorage.proto.addresses import join_database, split_database
 from raftstorage.proto.databases import DEFAULT_DATABASE
 from raftstorage.proto.sites import is_backup
@@ -92,7 +93,10 @@ class ClusterPromotion:
                 raise _explain(decision, failure, min(split_from.values()))
             echo(f"a planned switchover is not possible: {failure}", err=True)
             remaining = [each for each in self._target.list_databases() if each.is_following] + remaining
+        # A planned switchover has compared the sites' databases already. A promotion may erase the source.
+        sources = self._list_sources(databases[0]) if failure is not None else None
         failures = self._promote_each(remaining, promote_database)
+        missing, is_checked = ({}, bool(following)) if sources is None else self._report_missing(sources)
         roles = {each.id: get_site_role(self._open_here(each.location)) for each in databases}
         forced = [
             split_from[each.id]
@@ -113,7 +117,47 @@ class ClusterPromotion:
             for each, role in zip(databases, roles.values(), strict=True)
             if not (role.following or role.stopped)
         }
-        return {"databases": results, "forced": bool(forced), "may_be_split_from": split}
+        return {
+            "databases": results,
+            "forced": bool(forced),
+            "may_be_split_from": split,
+            "missing_databases": missing,
+            "source_checked": is_checked,
+        }
+
+    def _open_source(self, site: str) -> SiteCatalog:
+        site, access = site if is_backup(site) else split_database(site)[0], client_access(self._site_tls)
+        return SiteCatalog(site, lambda where: nullcontext(self._open_there(where)), self._timeout, access)
+
+    def _list_sources(self, default: SiteDatabase) -> list[str]:
+        """Return the backup and the cluster whose databases this site should have, as far as they are known."""
+        cluster = self._open_here(default.location)
+        role = get_site_role(cluster)
+        stored = "" if describe_distrust(cluster, role) else role.site
+        return [each for each in ([stored, self._site] if is_backup(stored) else [self._site or stored]) if each]
+
+    def _report_missing(self, sources: Sequence[str]) -> tuple[dict[str, str], bool]:
+        """Warn of the databases that were left out.
+
+        Returns their locations by name, and whether all `sources` could be read.
+        """
+        found: dict[str, tuple[str, str]] = {}
+        problems = [] if sources else ["the default database has no source that this command may open"]
+        for site in sources:
+            try:
+                for database, advice in find_missing_databases(self._open_source(site), self._target):
+                    found[database.name] = database.location, advice
+            except EXPECTED_ERRORS as error:
+                problems.append(f"cannot read {site}: {error}")
+        for name, (_, advice) in found.items():
+            echo(f"warning: the source's database {name} is missing from this promotion. {advice}", err=True)
+        for problem in problems:
+            echo(
+                f"warning: could not check whether a database is missing here ({problem}). Compare `raftstorage "
+                "database list` with `raftstorage backup list LOCATION`",
+                err=True,
+            )
+        return {name: location for name, (location, _) in found.items()}, not problems
 
     def _complete_until(self, database: SiteDatabase) -> bytes:
         """Return the time, as a tid, up to which a database is known to have all transactions of its source."""
@@ -151,10 +195,7 @@ class ClusterPromotion:
         site = self._site or role.site
         if is_backup(site):
             self._open_there(site)  # raises the error that explains --site
-        access = client_access(self._site_tls)
-        source = SiteCatalog(
-            split_database(site)[0], lambda where: nullcontext(self._open_there(where)), self._timeout, access
-        )
+        source = self._open_source(site)
         sources = source.list_databases()
         pairs = pair_databases(source, sources, self._target, databases)
         self._require_replicas(sources, pairs)
