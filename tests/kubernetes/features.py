@@ -66,7 +66,7 @@ def check_databases(objects: Release) -> None:
 
     standby.install(f"--set follow.site={many.service()}", values=values, voters=1)
     eventually(lambda: names(standby) == names(many), "the databases on the secondary site")
-    standby.sh(manual.block("kubectl exec deploy", "disaster-recovery.md", RELEASE="standby").strip() + " --all")
+    standby.sh(manual.block("deploy/RELEASE", "disaster-recovery.md", RELEASE="standby").strip() + " --all")
     with standby.root(storage="blog") as root:
         assert root["state"] == "blog"
         root["state"] = "promoted"

@@ -226,7 +226,7 @@ def check_second_site(objects: Release) -> None:
         secondary.install(follow.replace("HOST:PORT", primary.service()), voters=1)
         eventually(lambda: "secondary" in secondary.raftstorage("status"), "replication")
         assert "nothing was committed" in secondary.test()
-        secondary.sh(manual.block("kubectl exec deploy", "disaster-recovery.md", RELEASE="west"))
+        secondary.sh(manual.block("deploy/RELEASE", "disaster-recovery.md", RELEASE="west"))
         count = len(writer.acknowledged)
         eventually(lambda: len(writer.acknowledged) > count + 1, "commits on the promoted site")
     assert "committed and read back" in secondary.test()
