@@ -33,7 +33,8 @@ PROTOCOL: Range = (MIN_PROTOCOL_VERSION, PROTOCOL_VERSION)
 #:   14: a database records that it is being filled; subscribers' intervals; the initial restore;
 #:       periods of wrong tids
 #:   15: the size of a period's error; an operator's confirmation of the time; reports of delayed upkeep
-FEATURE_LEVEL = 15
+#:   16: a copied transaction commits only after its predecessor
+FEATURE_LEVEL = 16
 #: Lowest cluster feature level that this release supports. 0 is a cluster from before feature levels existed.
 OLDEST_LEVEL = 0
 

@@ -84,6 +84,8 @@ CONFIRMED_TIME_LEVEL = 15
 FIRST_PASS_LEVEL = 15
 #: From this feature level on, the catalog counts each database's renames, and records when it got its name.
 NAME_RECORDS_LEVEL = 15
+#: From this feature level on, a copied transaction commits only after the predecessor that it names.
+PREDECESSOR_LEVEL = 16
 
 #: A secondary site stores at most this many characters of its replication error.
 MAX_SITE_ERROR_CHARS = 1000

@@ -1399,7 +1399,7 @@ class CheckBlobStore(_message.Message):
     def __init__(self, epoch: _Optional[int] = ..., token: _Optional[bytes] = ...) -> None: ...
 
 class Transaction(_message.Message):
-    __slots__ = ("user", "description", "extension", "records", "checks", "tid", "status", "following", "own_id", "snapshot", "in_place")
+    __slots__ = ("user", "description", "extension", "records", "checks", "tid", "status", "following", "own_id", "predecessor", "snapshot", "in_place")
     USER_FIELD_NUMBER: _ClassVar[int]
     DESCRIPTION_FIELD_NUMBER: _ClassVar[int]
     EXTENSION_FIELD_NUMBER: _ClassVar[int]
@@ -1409,6 +1409,7 @@ class Transaction(_message.Message):
     STATUS_FIELD_NUMBER: _ClassVar[int]
     FOLLOWING_FIELD_NUMBER: _ClassVar[int]
     OWN_ID_FIELD_NUMBER: _ClassVar[int]
+    PREDECESSOR_FIELD_NUMBER: _ClassVar[int]
     SNAPSHOT_FIELD_NUMBER: _ClassVar[int]
     IN_PLACE_FIELD_NUMBER: _ClassVar[int]
     user: bytes
@@ -1420,9 +1421,10 @@ class Transaction(_message.Message):
     status: bytes
     following: bytes
     own_id: bool
+    predecessor: bytes
     snapshot: bytes
     in_place: InPlaceRestore
-    def __init__(self, user: _Optional[bytes] = ..., description: _Optional[bytes] = ..., extension: _Optional[bytes] = ..., records: _Optional[_Iterable[_Union[NewRecord, _Mapping]]] = ..., checks: _Optional[_Iterable[_Union[Check, _Mapping]]] = ..., tid: _Optional[bytes] = ..., status: _Optional[bytes] = ..., following: _Optional[bytes] = ..., own_id: _Optional[bool] = ..., snapshot: _Optional[bytes] = ..., in_place: _Optional[_Union[InPlaceRestore, _Mapping]] = ...) -> None: ...
+    def __init__(self, user: _Optional[bytes] = ..., description: _Optional[bytes] = ..., extension: _Optional[bytes] = ..., records: _Optional[_Iterable[_Union[NewRecord, _Mapping]]] = ..., checks: _Optional[_Iterable[_Union[Check, _Mapping]]] = ..., tid: _Optional[bytes] = ..., status: _Optional[bytes] = ..., following: _Optional[bytes] = ..., own_id: _Optional[bool] = ..., predecessor: _Optional[bytes] = ..., snapshot: _Optional[bytes] = ..., in_place: _Optional[_Union[InPlaceRestore, _Mapping]] = ...) -> None: ...
 
 class InPlaceRestore(_message.Message):
     __slots__ = ("last_tid", "pack_version")

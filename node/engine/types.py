@@ -179,7 +179,8 @@ class ApplyResult(NamedTuple):
         missing_blob_oid: The object whose missing or incomplete blob upload caused the rejection.
         uploaded_bytes: The size of the upload after a BlobCommand, even if the command was rejected.
         is_read_only: Whether the command was rejected because this site does not accept writes.
-        is_retryable: Whether a participant of a joint commit was rejected only because of another participant.
+        is_retryable: Whether the commit was rejected only because of another commit: its predecessor in a copy, or
+            another participant of a joint commit.
         participants: For a joint commit, the number and the result of each database.
     """
 

@@ -451,8 +451,8 @@ def _check_transaction(transaction: pb.Transaction, limits: SessionLimits) -> pb
         return invalid("a restored transaction's tid must have 8 bytes and must not be zero")
     if tid > MAX_CLIENT_TID:
         return invalid("a restored transaction's tid must not be after the year 2999")
-    if len(transaction.snapshot) & ~8:
-        return _check_tids(transaction.snapshot)
+    if len(transaction.snapshot) & ~8 or len(transaction.predecessor) & ~8:
+        return _check_tids(transaction.snapshot, transaction.predecessor)
     seen: set[bytes] = set()
     for record in transaction.records[:]:
         oid = record.oid

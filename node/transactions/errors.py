@@ -166,7 +166,7 @@ def outcome_event(tid: bytes, outcome: ApplyResult, engine: Engine, *, wanted: b
         return pb.Event(failure=conflict_failure(outcome.conflicts[0], engine))
     if outcome.missing_blob_oid:
         return missing_upload(outcome.missing_blob_oid)
-    if outcome.is_retryable:  # the client learns the cause from the other participant
+    if outcome.is_retryable:  # the client learns the cause from the response to the other commit
         return pb.Event(failure=busy(outcome.rejection, retry_after_ms=0))
     if outcome.is_read_only:
         return failure_event(pb.READ_ONLY, outcome.rejection)

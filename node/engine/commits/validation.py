@@ -23,6 +23,10 @@ class ReadOnlySite(CommandRejected):
     """
 
 
+class MissingPredecessor(CommandRejected):
+    """A copy has sent a transaction behind another transaction that is not committed."""
+
+
 def parse_transaction(body: bytes) -> pb.Transaction:
     """Decode a serialized Transaction. Raises CommandRejected if the data is malformed."""
     try:

@@ -5,9 +5,11 @@ from contextlib import closing
 import pytest
 import ZODB
 from raftstorage.client import ClientStorage
+from raftstorage.client.cluster import Cluster
 from raftstorage.client.cluster.calls.blobs import BlobCarrier, SmallUpload
 from raftstorage.client.storage import blob_staging
 from raftstorage.client.storage.commit import restore
+from raftstorage.proto import storage_pb2 as pb
 from ZODB.blob import Blob
 from ZODB.FileStorage import FileStorage
 
@@ -50,3 +52,19 @@ def test_earlier_transactions_are_sent_before_a_large_upload(copy_blobs, monkeyp
     monkeypatch.setattr(blob_staging, "upload", lambda *a, **k: (found.append(len(awaited)), upload(*a, **k))[1])
     copy_blobs([b"small"] * (WINDOW + 1) + [bytes(blob_staging.BLOB_CHUNK_BYTES + 1)])
     assert found == [WINDOW + 1]
+
+
+def test_the_first_transactions_are_sent_before_a_large_upload(copy_blobs, monkeypatch):
+    """Otherwise their uploads could expire in every attempt, and the copy would never advance."""
+    sent, post, upload, found = set(), Cluster.post, blob_staging.upload, []
+
+    def record_commit(cluster, address, call, *rest):
+        if isinstance(call.message, pb.Commit):
+            sent.add(call.message.transaction_id)
+        return post(cluster, address, call, *rest)
+
+    monkeypatch.setattr(Cluster, "post", record_commit)
+    monkeypatch.setattr(blob_staging, "upload", lambda *a, **k: (found.append(len(sent)), upload(*a, **k))[1])
+    large = bytes(blob_staging.BLOB_CHUNK_BYTES + 1)
+    copy_blobs([large, b"small", large])
+    assert found == [1, 3]  # the first transaction creates the root
