@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
+from tests.simulation import copies
 from tests.simulation.lifecycle.scenario import run_one
 from tests.simulation.mutants.lifecycle import CAUGHT
 from tests.simulation.sites.scenario import Outcome
@@ -26,7 +27,7 @@ Run = Callable[..., Outcome]
 def run() -> Iterator[Run]:
     """Run in a separate process, because a run patches client modules that threads of other tests may use."""
     with multiprocessing.get_context("spawn").Pool(1) as pool:
-        yield lambda *arguments: pool.apply(run_one, arguments)
+        yield lambda *arguments, simulator=run_one: pool.apply(simulator, arguments)
 
 
 @pytest.mark.timeout(600)
@@ -55,3 +56,16 @@ def test_copies_are_true_or_refuse(run: Run) -> None:
 def test_every_mutant_is_caught(run: Run, name: str) -> None:
     known_seed, message = CAUGHT[name]
     check_recorded_seed(known_seed, lambda seed: message in run(seed, name).failure, SEEDS)
+
+
+def test_no_pipelined_copy_skips_a_transaction(run: Run) -> None:
+    outcomes = {seed: run(seed, simulator=copies.run_one) for seed in range(5)}
+    assert {seed: each.failure for seed, each in outcomes.items() if each.failure} == {}
+    counts = sum((each.counts for each in outcomes.values()), Counter[str]())
+    assert set(counts) == {*copies.FAULTS, "stalls", "resumed copies"}
+    assert run(0, simulator=copies.run_one) == outcomes[0], "runs must be repeatable"
+
+
+@pytest.mark.parametrize("name", copies.MUTANTS)
+def test_a_skipped_transaction_is_caught(run: Run, name: str) -> None:
+    check_recorded_seed(0, lambda seed: "has skipped" in run(seed, name, simulator=copies.run_one).failure, SEEDS)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import tempfile
 from collections import Counter
+from collections.abc import Callable
 from contextlib import ExitStack, nullcontext
 from pathlib import Path
 from typing import Any
@@ -56,7 +57,20 @@ def draw_steps(world: World) -> list[str]:
 
 
 def run_one(seed: int, mutant: str = "", trace: Trace | None = None) -> Outcome:
-    world, counts, failure = World(f"lifecycle {seed}", trace), Counter[str](), ""
+    world = World(f"lifecycle {seed}", trace)
+    with (
+        BY_NAME[mutant]() if mutant else nullcontext(),
+        # Send one transaction at a time, so that another step can come between any two.
+        mock.patch("raftstorage.client.storage.commit.restore.WINDOW_TRANSACTIONS", 1),
+    ):
+        return run_operator(world, Steps, lambda steps: steps.run(draw_steps(world)))
+
+
+def run_operator(
+    world: World, build: Callable[[World, list[Site], Path, Counter[str]], Any], run: Callable[[Any], None]
+) -> Outcome:
+    """Call `run` in a simulated program, with the result of `build`, whose attribute `current` names its step."""
+    counts, failure = Counter[str](), ""
     sites: list[Any] = []
     programs = Programs(world, sites)
 
@@ -66,17 +80,14 @@ def run_one(seed: int, mutant: str = "", trace: Trace | None = None) -> Outcome:
 
     with ExitStack() as stack:
         directory = Path(stack.enter_context(tempfile.TemporaryDirectory()))
-        stack.enter_context(BY_NAME[mutant]() if mutant else nullcontext())
         stack.enter_context(mock.patch.object(Catalog, "_call", call_admin))
         stack.enter_context(mock.patch("os.fsync", lambda descriptor: None))
-        # Send one transaction at a time, so that another step can come between any two.
-        stack.enter_context(mock.patch("raftstorage.client.storage.commit.restore.WINDOW_TRANSACTIONS", 1))
         stack.enter_context(world.running())
         stack.enter_context(programs.in_simulation())
         # The warning about a backup set names the temporary directory, which would change the digest.
         stack.enter_context(mock.patch("raftstorage.client.backup.storage.log"))
-        steps = Steps(world, sites, directory, counts)
-        program = programs.start("operator", sites[0], lambda: steps.run(draw_steps(world)))
+        steps = build(world, sites, directory, counts)
+        program = programs.start("operator", sites[0], lambda: run(steps))
         try:
             world.run(MAX_RUN_SECONDS, lambda: program.status is not None)
             if program.status != 0:
