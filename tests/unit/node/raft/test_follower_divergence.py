@@ -9,7 +9,7 @@ from raftstorage.node.raft.core import RaftCore
 from raftstorage.node.raft.types import HardState, LogDiverged, Message, MessageType, Output, Role
 
 from tests.unit.node.raft.memory_log import MemoryLog
-from tests.unit.node.raft.snapshot_clusters import commands, core_on
+from tests.unit.node.raft.snapshot_clusters import BEGIN, commands, core_on
 
 APPEND, ACK, VOTE_REPLY = MessageType.APPEND, MessageType.APPEND_REPLY, MessageType.VOTE_REPLY
 PRE_VOTE_REPLY = MessageType.PRE_VOTE_REPLY
@@ -73,6 +73,18 @@ def test_the_leader_detects_divergence_where_the_followers_log_is_compacted(
         else "has entry 8 of term 1, but this node committed",
     ):
         talk()
+    assert leader.commit_index == 0
+
+
+def test_a_snapshot_of_a_diverged_log_does_not_count_toward_the_quorum() -> None:
+    """The download began before the other nodes were restored, and ends under their new leader."""
+    leader, disk = leader_of(7)
+    write(leader, disk)
+    follower = core_on(MemoryLog((), HardState(5)), 0, node=3)
+    follower.step(Message(MessageType.HEARTBEAT, 1, 3, 5))
+    assert follower.install_snapshot(8, 2, BEGIN)
+    (reply,) = (each for step in follower.take_output().persist for each in step.then_send if each.type is ACK)
+    leader.step(reply)
     assert leader.commit_index == 0
 
 
