@@ -32,6 +32,7 @@ FIRST_RESPONSE_SECONDS = 1.0
 IDLE_TIMEOUT_SECONDS = 10.0
 
 REQUEST = pb.StatusRequest(activity=True, databases=True)
+_DETAILS_ADVICE = "run `raftstorage status` for details"
 _REDACTION_KEY = os.urandom(16)
 
 
@@ -163,10 +164,7 @@ def _redact(status: NodeStatus) -> NodeStatus:
     reply.CopyFrom(status.reply)
     for name in ("history", "past", "given_up", "problems", "connection_problems", "selected"):
         reply.ClearField(name)
-    if status.reply.problems:
-        reply.problems.append(
-            format_problem("this node reports a problem", "run `raftstorage status` for details")
-        )
+    _add_redacted_problems(status.reply, reply)
     for peer in reply.peers:
         peer.address = peer.problem = ""
     for hold in reply.holds:
@@ -175,21 +173,36 @@ def _redact(status: NodeStatus) -> NodeStatus:
         contended.ClearField("class_name")
     if reply.HasField("tier"):
         reply.tier.location = ""
-        reply.tier.problem = reply.tier.problem and "run `raftstorage status` for details"
+        reply.tier.problem = reply.tier.problem and _DETAILS_ADVICE
     if reply.installation.helm_release:  # the pods' addresses follow from it
         reply.installation.helm_release = "NAMESPACE/RELEASE"
     if reply.installation.machine:  # a machine's name may contain its address
         reply.installation.machine = _pseudonym(reply.installation.machine)
     for job in reply.upkeep.state.jobs:
-        job.location, job.last_error = "", job.last_error and "run `raftstorage status` for details"
+        job.location, job.last_error = "", job.last_error and _DETAILS_ADVICE
     for settings in (reply.upkeep.settings, *reply.upkeep.state.members.values()):
         for option, value in list(settings.options.items()):
             settings.options[option] = f"value {_pseudonym(value)}"
     for copy in chain(reply.copies, *(each.copies for each in reply.databases)):
         # The name may reveal the address of a backup or site. Its prefix distinguishes the two.
         copy.name = SITE_SUBSCRIBER_PREFIX if copy.name.startswith(SITE_SUBSCRIBER_PREFIX) else ""
-        copy.problem = copy.problem and "run `raftstorage status` for details"
+        copy.problem = copy.problem and _DETAILS_ADVICE
     return replace(status, address="", reply=reply, node_id=reply.node_id)
+
+
+def _add_redacted_problems(original: pb.StatusReply, redacted: pb.StatusReply) -> None:
+    """Copy a node's problems without their texts.
+
+    A connection's problem keeps the peer's id, so that the diagnosis can omit it if that peer is unreachable.
+    """
+    connections = [each for each in original.connection_problems if each.node_id]
+    for node_id, is_refusal in sorted({(each.node_id, each.is_refusal) for each in connections}):
+        # The diagnosis finds a connection by its text, so the texts must differ.
+        statement = f"{'a refused handshake' if is_refusal else 'a connection error'} with node {node_id}"
+        redacted.problems.append(text := format_problem(statement, _DETAILS_ADVICE))
+        redacted.connection_problems.add(text=text, node_id=node_id, is_refusal=is_refusal)
+    if set(original.problems) - {each.text for each in connections}:
+        redacted.problems.append(format_problem("this node reports a problem", _DETAILS_ADVICE))
 
 
 def _pseudonym(value: str) -> str:

@@ -41,6 +41,7 @@ class FakePeers:
     def __init__(self) -> None:
         self.queries: Counter[str] = Counter()
         self.connections: Counter[str] = Counter()
+        self.replies = {address: status(node) for node, address in MEMBERS.items()}
         self.silent: set[str] = set()
         self.refuse: set[str] = set()
 
@@ -59,7 +60,7 @@ class FakePeers:
                     metadata = grpc.aio.Metadata()
                     unavailable = grpc.StatusCode.UNAVAILABLE
                     raise grpc.aio.AioRpcError(unavailable, metadata, metadata, f"no way to {address}")
-                return status(next(node for node, at in MEMBERS.items() if at == address))
+                return others.replies[address]
 
         yield Stub()
 
@@ -151,3 +152,30 @@ def test_without_details_the_document_has_only_numbers(monkeypatch: pytest.Monke
         assert "a client has held very many objects for 9 s, and 1 transaction waits for it" in found
 
     run_with_monitor(monkeypatch, work, show_details=False)
+
+
+@pytest.mark.parametrize("show_details", [True, False])
+@pytest.mark.parametrize(
+    ("connections", "is_blamed"),
+    [
+        pytest.param([(3, False)], False, id="to the dead node"),
+        pytest.param([(3, True), (3, False)], True, id="a refusal by the dead node"),
+        pytest.param([(1, False), (3, False)], True, id="to a running node"),
+        pytest.param([(0, False), (3, False)], True, id="to an unknown peer"),
+    ],
+)
+def test_a_node_is_not_blamed_for_its_connection_to_a_dead_node(
+    monkeypatch: pytest.MonkeyPatch, connections: list[tuple[int, bool]], is_blamed: bool, show_details: bool
+) -> None:
+    async def work(watcher: ClusterMonitor, others: FakePeers) -> None:
+        others.refuse = {"n3:7441"}
+        reply = others.replies["n2:7441"]
+        reply.ClearField("problems")
+        for number, (peer, is_refusal) in enumerate(connections):
+            reply.problems.append(text := f"error {number} at n{peer}:7441")
+            reply.connection_problems.add(text=text, node_id=peer, is_refusal=is_refusal)
+        document = await watcher.get_document()
+        assert sum(each["text"].startswith("node 2:") for each in json.loads(document)["findings"]) == is_blamed
+        assert show_details or b":7441" not in document
+
+    run_with_monitor(monkeypatch, work, show_details=show_details)
