@@ -12,6 +12,7 @@ from raftstorage.proto.tids import tid_to_seconds
 from raftstorage.proto.util.text import format_count
 
 from .data_findings import check_databases
+from .divergence_findings import check_divergence
 from .finding import Finding
 from .installation import Adviser
 from .job_findings import check_jobs
@@ -93,6 +94,7 @@ def diagnose(statuses: Sequence[NodeStatus]) -> list[Finding]:
     """Return all problems, grave problems first."""
     found = [
         *_check_split_brain(statuses),
+        *check_divergence(statuses),
         *_check_leadership(statuses),
         *_check_progress(statuses),
         *_check_members(statuses),

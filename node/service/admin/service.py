@@ -26,6 +26,7 @@ from raftstorage.node.replica.driver import Driver, LeadershipLost
 from raftstorage.node.replica.lag import Lag
 from raftstorage.node.rpc.admin_client import connect_admin
 from raftstorage.node.rpc.auth import CALLER, Caller
+from raftstorage.node.service.admin.applied_history import describe_applied_history
 from raftstorage.node.service.admin.catalog import CatalogAdmin
 from raftstorage.node.service.admin.errors import AdminError
 from raftstorage.node.service.storage import StorageService
@@ -268,6 +269,7 @@ class AdminService(admin_pb2_grpc.AdminServicer):
             upkeep=None if caller.is_scoped else self._sources.upkeep(),
             installation=None if caller.is_scoped else self._sources.installation(),
             zone=None if caller.is_scoped else self._sources.zone(),
+            applied_history=None if caller.is_scoped else describe_applied_history(driver.databases),
             database=row.name,
             selected=None if request.databases else self._catalog.describe(row, caller),
             databases=self._catalog.describe_all(caller) if request.databases else (),
