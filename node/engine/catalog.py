@@ -13,14 +13,13 @@ The catalog is stored in the `meta` family of the default database:
 
 from __future__ import annotations
 
-import itertools
 import struct
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, replace
 
 from raftstorage.node.engine.schema import seal, unseal
 from raftstorage.node.engine.state import SharedState
-from raftstorage.node.engine.store.kv import Change, KeySpace
+from raftstorage.node.engine.store.kv import Change, KeySpace, scan_prefix
 from raftstorage.node.engine.store.slots import SLOT_COUNT
 from raftstorage.proto import INITIAL_RESTORE_LEVEL, NAME_RECORDS_LEVEL, QUOTAS_LEVEL
 from raftstorage.proto import storage_pb2 as pb
@@ -303,4 +302,4 @@ def read_names(read_meta: Callable[[bytes], Mapping[bytes, bytes] | None]) -> di
 
 def scan_catalog_items(store: KeySpace) -> Iterator[tuple[bytes, bytes]]:
     """Yield all keys and values that this module stores in the `meta` family."""
-    return itertools.takewhile(lambda item: item[0].startswith(_PREFIX), store.scan("meta", _PREFIX))
+    return scan_prefix(store, "meta", _PREFIX)

@@ -76,12 +76,11 @@ class Engine:
     ) -> None:
         self.number = state.number
         self.state = state
-        self.reader = Reader(state)
+        self.reader = Reader(state, retention)
         self.scanner = Scanner(state, self.reader)
         self.chunk_store = ChunkStore(state, linked_files)
-        self.tier = Tier(
-            state, self.reader, catalog.rows[state.number].id.hex() if state.number else DEFAULT_FOLDER
-        )
+        folder = catalog.rows[state.number].id.hex() if state.number else DEFAULT_FOLDER
+        self.tier = Tier(state, self.reader, self.chunk_store, folder)
         self.blobs = Blobs(state, self.reader, self.chunk_store, self.tier)
         self.fragments = Fragments(state, self.blobs)
         self.gc_marks = GcMarks(state)

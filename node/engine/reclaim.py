@@ -14,7 +14,7 @@ from raftstorage.node.engine.blob_data.linked_files import LinkedFiles
 from raftstorage.node.engine.engine import Engine
 from raftstorage.node.engine.schema import seal, unseal
 from raftstorage.node.engine.state import SharedState
-from raftstorage.node.engine.store.kv import Change
+from raftstorage.node.engine.store.kv import Change, scan_prefix
 from raftstorage.node.engine.store.slots import slot_ranges
 from raftstorage.node.engine.types import EngineError, OperationInterrupted
 
@@ -50,9 +50,7 @@ class SpaceReclaimer:
     def reload(self) -> None:
         """Load the list of dropped databases from a newly opened store."""
         self._dropped = {}
-        for key, sealed in self._shared.store.scan("packing", _UNRECLAIMED_KEY):
-            if not key.startswith(_UNRECLAIMED_KEY):
-                break
+        for key, sealed in scan_prefix(self._shared.store, "packing", _UNRECLAIMED_KEY):
             number = int.from_bytes(key[len(_UNRECLAIMED_KEY) :])
             self._dropped[number] = int.from_bytes(unseal("packing", key, sealed))
 

@@ -48,6 +48,7 @@ from raftstorage.node.engine.schema import (
     unseal,
 )
 from raftstorage.node.engine.state import EngineState
+from raftstorage.node.engine.store.bounded_scan import BoundedScan
 from raftstorage.node.engine.store.kv import KeySpace
 from raftstorage.node.engine.types import EngineError, OperationInterrupted, PackedError
 from raftstorage.proto.records import scan, unwrap_in_steps
@@ -217,18 +218,22 @@ def scan_batches(
         batch: list[Pair] = []
         read = 0
         failure = ""
+        scan = BoundedScan(store, family)
         try:
-            for key, value in store.scan(family, start):
+            for key, value in scan.forward(start):
                 batch.append((key, value))
                 read += len(value)
                 if len(batch) >= items or read >= size:
                     break
             else:
-                yield batch
-                return
+                if not scan.paused_at:
+                    yield batch
+                    return
         except EngineError as error:
             failure = str(error)
-        if batch:
+        if scan.paused_at:
+            start = scan.paused_at
+        elif batch:
             start = batch[-1][0] + b"\0"
         yield batch
         if failure:
@@ -250,7 +255,7 @@ def _find_readable_key(store: KeySpace, family: str, start: bytes) -> Generator[
 
     def works_from(key: int) -> bool:
         try:
-            next(iter(store.scan(family, key.to_bytes(_PROBE_KEY_BYTES, "big"))), None)
+            next(BoundedScan(store, family).forward(key.to_bytes(_PROBE_KEY_BYTES, "big")), None)
         except EngineError:
             return False
         return True

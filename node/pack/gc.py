@@ -438,7 +438,7 @@ class GarbageCollector:
                 garbage = []
                 if not start:
                     return
-                self._collected_below = start
+                self._collected_below = start[:8]
             yield True
 
     def _propose_garbage(self, oids: list[bytes], last: bool) -> int:

@@ -23,6 +23,7 @@ from raftstorage.node.datadir.disk_space import SpaceLevel
 from raftstorage.node.datadir.identity import NodeIdentity
 from raftstorage.node.diagnostics.backups import lacks_backup, list_copies
 from raftstorage.node.engine.catalog import DatabaseRow
+from raftstorage.node.engine.store.bounded_scan import ScanPaused
 from raftstorage.node.engine.types import ApplyResult, DatabaseDropped, EngineError
 from raftstorage.node.monitoring.database_metrics import DatabaseSample
 from raftstorage.node.monitoring.metrics import NodeMetrics
@@ -622,6 +623,7 @@ class StorageService(storage_pb2_grpc.StorageServicer):
         if hello.looks_out:
             session.is_site_watcher = True
             return True
+        position = session.after_tid
         while session.after_tid < self._engine.last_tid:
             # The pack has removed deletions that the client has not been notified of.
             if self._engine.packed_tid > max(welcome.packed, session.after_tid):
@@ -630,11 +632,16 @@ class StorageService(storage_pb2_grpc.StorageServicer):
                     "the database was packed while the client was catching up; reconnect",
                 )
                 return False
-            page = self._engine.reader.changed_since(session.after_tid, CATCH_UP_PAGE)
+            try:
+                page = self._engine.reader.changed_since(position, CATCH_UP_PAGE)
+            except ScanPaused as pause:
+                position = pause.position
+                await asyncio.sleep(0)
+                continue
             if not page:
                 break
             queue_missed_invalidations(page, session, find_epoch(self._engine, page[-1][0]).id)
-            session.after_tid = page[-1][0]
+            session.after_tid = position = page[-1][0]
             await asyncio.sleep(0)
             await session.wait_for_capacity()
         # No invalidation is missed: there was no await, so no entry was applied, since the loop's last check.

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
+from contextlib import suppress
 
 from raftstorage.node.engine.blob_data.tier import FENCED, find_defect
 from raftstorage.node.engine.databases import Databases
 from raftstorage.node.engine.engine import Engine
-from raftstorage.node.engine.types import ApplyResult
+from raftstorage.node.engine.types import ApplyResult, DatabaseDropped
 from raftstorage.node.raft.types import Entry, NotLeader, RoleChange
 from raftstorage.node.replica.database import DatabaseDriver
-from raftstorage.node.service.reads.handlers import not_found
+from raftstorage.node.service.reads.handlers import Steps, not_found
 from raftstorage.node.service.reads.scheduler import ReadScheduler
 from raftstorage.node.service.reads.tier_reader import ObjectUnavailable, Overloaded, TierReader
 from raftstorage.node.service.responses import Responder, deny_request
@@ -236,7 +237,8 @@ class TierHandlers:
             case "find_unused":
                 self._add_unused(request.find_unused.keys, event.tier)
             case "list":
-                self._add_blobs(request.list, event.tier)
+                self._reads.read(self._list_blobs, request.list, responder, responder.session.can_queue_responses)
+                return
             case _:
                 self._propose(request, responder)
                 return
@@ -288,10 +290,13 @@ class TierHandlers:
             elif engine.packs.is_removing:
                 reply.is_packing = True
 
-    def _add_blobs(self, request: pb.ListOffloaded, reply: pb.TierReply) -> None:
-        engine = self._engines_by_folder().get(request.folder)
+    def _list_blobs(self, _engine: Engine, request: pb.ListOffloaded) -> Steps:
+        event, engine = self._state_event(), self._engines_by_folder().get(request.folder)
         if engine is not None:
-            reply.blobs.extend(engine.tier.list_blobs(parse_blob_key(request.after), MAX_PAGE_KEYS))
+            with suppress(DatabaseDropped):  # between two steps
+                blobs = yield from engine.tier.list_blobs(parse_blob_key(request.after), MAX_PAGE_KEYS)
+                event.tier.blobs.extend(blobs)
+        return event
 
     def _propose(self, request: pb.Tier, responder: Responder) -> None:
         # Like a pack, a mark is accepted however full the disk is, because it is what frees space.

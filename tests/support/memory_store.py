@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any
 
 from raftstorage.node.engine.store.blob_files import BlobFiles, LogSegment
-from raftstorage.node.engine.store.kv import ALL_FAMILIES, Change, DeleteRange, FamilyRange
+from raftstorage.node.engine.store.kv import ALL_FAMILIES, Change, DeleteRange, FamilyRange, Item
 
 
 class NoBlobFiles:
@@ -59,15 +59,13 @@ class MemoryStore:
     def get_many(self, family: str, keys: Sequence[bytes]) -> Sequence[bytes | None]:
         return [self.get(family, key) for key in keys]
 
-    def find_neighbors(
-        self, family: str, key: bytes, prefix_bytes: int = 0
-    ) -> tuple[tuple[bytes, bytes] | None, bytes | None]:
+    def find_neighbors(self, family: str, key: bytes) -> tuple[Item | None, bytes | None]:
         keys = self._keys[family]
         position = bisect_right(keys, key)
         following = keys[position] if position < len(keys) else None
-        if following is not None and following[:prefix_bytes] != key[:prefix_bytes]:
+        if following is not None and following[:8] != key[:8]:
             following = None
-        if position == 0 or keys[position - 1][:prefix_bytes] != key[:prefix_bytes]:
+        if position == 0 or keys[position - 1][:8] != key[:8]:
             return None, following
         found = keys[position - 1]
         return (found, self._values[family][found]), following
@@ -75,7 +73,7 @@ class MemoryStore:
     def floor_key(self, family: str, key: bytes) -> bytes | None:
         keys = self._keys[family]
         position = bisect_right(keys, key)
-        return keys[position - 1] if position else None
+        return keys[position - 1] if position and keys[position - 1][:8] == key[:8] else None
 
     def floor_keys(self, family: str, keys: Sequence[bytes]) -> list[bytes | None]:
         return [self.floor_key(family, key) for key in keys]
@@ -84,14 +82,16 @@ class MemoryStore:
         found = self.floor_keys(family, keys)
         return [None if key is None else (key, self._values[family][key]) for key in found]
 
-    def scan(self, family: str, start: bytes) -> Iterator[tuple[bytes, bytes]]:
+    def scan(self, family: str, start: bytes, end: bytes | None = None, max_skipped: int = 0) -> Iterator[Item]:
         keys, values = self._keys[family], self._values[family]
-        for key in keys[bisect_left(keys, start) :]:
+        for key in keys[bisect_left(keys, start) : None if end is None else bisect_left(keys, end)]:
             yield key, values[key]
 
-    def scan_back(self, family: str, start: bytes) -> Iterator[tuple[bytes, bytes]]:
+    def scan_back(
+        self, family: str, start: bytes, last: bytes | None = None, max_skipped: int = 0
+    ) -> Iterator[Item]:
         keys, values = self._keys[family], self._values[family]
-        for key in reversed(keys[: bisect_right(keys, start)]):
+        for key in reversed(keys[bisect_left(keys, last or b"") : bisect_right(keys, start)]):
             yield key, values[key]
 
     def prepare(self, changes: Sequence[Change]) -> Any:

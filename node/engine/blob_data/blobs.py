@@ -13,12 +13,12 @@ remove the chunks of records that are no longer visible.
 
 from __future__ import annotations
 
+from bisect import bisect_left, insort
 from collections.abc import Iterable, Iterator
-from itertools import takewhile
 from pathlib import Path
 
 import google_crc32c
-from raftstorage.node.engine.blob_data.chunk_store import ChunkStore, blob_deletions
+from raftstorage.node.engine.blob_data.chunk_store import ChunkStore
 from raftstorage.node.engine.blob_data.tier import Tier
 from raftstorage.node.engine.reads.reader import Reader
 from raftstorage.node.engine.schema import (
@@ -35,7 +35,7 @@ from raftstorage.node.engine.schema import (
     upload_key,
 )
 from raftstorage.node.engine.state import EngineState
-from raftstorage.node.engine.store.kv import Change
+from raftstorage.node.engine.store.kv import Change, scan_prefix
 from raftstorage.node.engine.types import ApplyResult, CommandRejected, EngineError
 from raftstorage.proto import BLOB_CHUNK_BYTES, DISCARD_UPLOADS_LEVEL, LARGE_CHUNK_BYTES, LARGE_CHUNKS_LEVEL
 from raftstorage.proto import storage_pb2 as pb
@@ -67,12 +67,14 @@ class Blobs:
         self.upload_bytes = 0
         # An entry's number, and the uploads that the entry has changed. The store does not have these changes yet.
         self._staged_uploads: tuple[int, dict[bytes, Upload | None]] = (-1, {})
+        # The `idle_key` of each upload, in order. A scan of the store would cross all finished uploads.
+        self._idle_keys: list[bytes] = []
 
     def reload(self) -> None:
         """Discard the reference counts of the previous store, and measure the uploads of the new store."""
         self.pending_refcounts, self._staged_uploads = {}, (-1, {})
-        prefix = upload_key(b"")
-        rows = takewhile(lambda row: row[0].startswith(prefix), self._state.store.scan("uploads", prefix))
+        self._idle_keys = [key for key, _sealed in scan_prefix(self._state.store, "uploads", b"t")]
+        rows = scan_prefix(self._state.store, "uploads", upload_key(b"")) if self._idle_keys else ()
         self.upload_bytes = sum(_unclaimed_bytes(read_upload(*row)) for row in rows)
 
     # ---- uploads -------------------------------------------------------------------------------------
@@ -100,9 +102,7 @@ class Blobs:
 
     def has_stale_uploads(self, stamp: int) -> bool:
         """Return whether any upload, claimed or not, has received no chunk since `stamp` (in milliseconds)."""
-        for key, _sealed in self._state.store.scan("uploads", b"t"):
-            return read_idle_key(key)[0] < stamp
-        return False
+        return bool(self._idle_keys) and read_idle_key(self._idle_keys[0])[0] < stamp
 
     def apply_chunk(self, index: int, command: pb.BlobCommand, entry: bytes, changes: list[Change]) -> ApplyResult:
         """Append a chunk to an upload.
@@ -128,9 +128,7 @@ class Blobs:
             command.stamp,
         )
         changes += self._chunk_store.put_chunks(upload.number, upload.size, data, index, entry)
-        self._remove_upload_id(upload_id, changes)
-        self._store_upload(upload_id, after, changes)
-        changes.append(("uploads", idle_key(after), seal(upload_id)))
+        self._replace_upload(upload_id, after, changes)
         return ApplyResult(index, uploaded_bytes=after.size)
 
     def apply_file(self, index: int, command: pb.BlobFileCommand, changes: list[Change]) -> ApplyResult:
@@ -141,17 +139,27 @@ class Blobs:
             return ApplyResult(index, rejection="an upload with this id already exists")
         upload = Upload(index, command.size, command.crc32c, command.stamp)
         changes.append(self._chunk_store.put_file(index, command.file, command.size, command.crc32c))
-        self._remove_upload_id(command.upload_id, changes)
-        self._store_upload(command.upload_id, upload, changes)
-        changes.append(("uploads", idle_key(upload), seal(command.upload_id)))
+        self._replace_upload(command.upload_id, upload, changes)
         return ApplyResult(index, uploaded_bytes=upload.size)
+
+    def _replace_upload(self, upload_id: bytes, upload: Upload, changes: list[Change]) -> None:
+        """Write the index entries of an upload id, in place of any that the id has."""
+        self._remove_upload_id(upload_id, changes)
+        self._store_upload(upload_id, upload, changes)
+        key = idle_key(upload)
+        changes.append(("uploads", key, seal(upload_id)))
+        insort(self._idle_keys, key)
 
     def _remove_upload_id(self, upload_id: bytes, changes: list[Change]) -> None:
         """Remove the index entries of an upload id, but keep the uploaded chunks."""
         key = upload_key(upload_id)
         sealed = self._state.store.get("uploads", key)
         if sealed is not None:
-            changes.append(("uploads", idle_key(read_upload(key, sealed)), None))
+            idle = idle_key(read_upload(key, sealed))
+            changes.append(("uploads", idle, None))
+            at = bisect_left(self._idle_keys, idle)
+            if self._idle_keys[at : at + 1] == [idle]:  # One entry can both expire and discard an upload.
+                del self._idle_keys[at]
             self._store_upload(upload_id, None, changes)
 
     def _store_upload(self, upload_id: bytes, upload: Upload | None, changes: list[Change]) -> None:
@@ -166,10 +174,10 @@ class Blobs:
         changes.append(("uploads", key, None if upload is None else upload.sealed()))
 
     def apply_expire(self, index: int, command: pb.ExpireUploadsCommand, changes: list[Change]) -> ApplyResult:
-        for count, (key, sealed) in enumerate(self._state.store.scan("uploads", b"t")):
-            if read_idle_key(key)[0] >= command.stamp or count == MAX_EXPIRED_PER_COMMAND:
+        for key in self._idle_keys[:MAX_EXPIRED_PER_COMMAND]:
+            if read_idle_key(key)[0] >= command.stamp:
                 break
-            self._remove_upload(unseal("uploads", key, sealed), changes)
+            self._remove_upload(unseal("uploads", key, self._state.require("uploads", key)), changes)
         if self._state.supports_level(DISCARD_UPLOADS_LEVEL):
             for upload_id in dict.fromkeys(command.upload_ids):
                 if self.find_upload(upload_id) is not None:
@@ -179,7 +187,7 @@ class Blobs:
     def _remove_upload(self, upload_id: bytes, changes: list[Change]) -> None:
         upload = self.find_upload(upload_id)
         if upload is not None:
-            changes += blob_deletions(upload.number)
+            changes += self._chunk_store.plan_deletion(upload.number, upload.size)
             self._state.shared.wasted_bytes += upload.size
         self._remove_upload_id(upload_id, changes)
 
@@ -238,7 +246,7 @@ class Blobs:
         if not blob.number:
             return
         if blob.is_shared:
-            self._adjust_refcount(blob.number, +1, changes)
+            self._adjust_refcount(blob, +1, changes)
             return
         if not fragment:
             self._remove_upload_id(blob.upload_id, changes)
@@ -250,13 +258,13 @@ class Blobs:
 
     # ---- removal -------------------------------------------------------------------------------------
 
-    def _adjust_refcount(self, number: int, difference: int, changes: list[Change]) -> bool:
+    def _adjust_refcount(self, blob: StoredBlob, difference: int, changes: list[Change]) -> bool:
         """Adjust the reference count of a blob. If it drops to zero, delete the blob and return False.
 
         The store holds a count only if it is greater than 1. `pending_refcounts` holds the count until `changes`
         is written, because one batch may adjust the same blob several times.
         """
-        key = blob_key(number)
+        number, key = blob.number, blob_key(blob.number)
         count = self.pending_refcounts.get(number)
         if count is None:
             sealed = self._state.store.get("blobs", key)
@@ -264,7 +272,8 @@ class Blobs:
         count += difference
         self.pending_refcounts[number] = count
         if count <= 0:
-            changes += blob_deletions(number)
+            if self._tier.object_row(number) is None:
+                changes += self._chunk_store.plan_deletion(number, blob.size)
             self._tier.remove(number, changes)
         else:
             changes.append(("blobs", key, seal(count.to_bytes(4, "big")) if count > 1 else None))
@@ -279,7 +288,7 @@ class Blobs:
         if blob is None or not blob.number:
             return 0
         local_bytes = blob.size if self._tier.object_row(blob.number) is None else 0
-        return 0 if self._adjust_refcount(blob.number, -1, changes) else local_bytes
+        return 0 if self._adjust_refcount(blob, -1, changes) else local_bytes
 
     def release_claim(self, header: RecordHeader, changes: list[Change]) -> None:
         """Release the blob of an orphaned record. An upload that the record claimed becomes available again."""

@@ -32,6 +32,9 @@ from raftstorage.proto import BLOB_CHUNK_BYTES, BLOB_FILES_LEVEL, LINKED_BLOBS_L
 
 #: Smaller chunks are copied into the store, because they do not justify retaining a whole log segment.
 MIN_LINKED_CHUNK_BYTES = 64 << 10
+#: Only a blob with more chunks is deleted by ranges. After each range deletion, the next read sorts all range
+#: deletions in RocksDB's memtable again, so many of them take quadratic time.
+MAX_SINGLY_DELETED_CHUNKS = 64
 
 
 class ChunkStore:
@@ -172,8 +175,15 @@ class ChunkStore:
             return self.read_range(file, chunk * self.blob_chunk_bytes, self.blob_chunk_bytes)
         return read_extent(self._state.store.blob_files, key, self._state.require("kept", key))
 
-
-def blob_deletions(number: int) -> tuple[Change, Change]:
-    """Return the changes that delete all chunks of a blob."""
-    end = DeleteRange(blob_key(number + 1))
-    return ("blobs", blob_key(number), end), ("kept", blob_key(number), end)
+    def plan_deletion(self, number: int, size: int) -> list[Change]:
+        """Return the changes that delete a local blob of `size` bytes, but not its reference count."""
+        if self.dedicated_file(number) is not None:
+            return [("kept", blob_key(number), None)]
+        chunks = -(-size // self.blob_chunk_bytes)
+        if chunks > MAX_SINGLY_DELETED_CHUNKS:
+            end = DeleteRange(blob_key(number + 1))
+            return [("blobs", blob_key(number, 0), end), ("kept", blob_key(number), end)]
+        # Delete only keys that exist, because `compaction.space_needed` expects each deletion to free an item.
+        keys = [blob_key(number, chunk) for chunk in range(chunks)]
+        extents = zip(keys, self._state.store.get_many("kept", keys), strict=True)
+        return [("blobs" if extent is None else "kept", key, None) for key, extent in extents]

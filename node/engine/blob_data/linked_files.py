@@ -16,6 +16,7 @@ from raftstorage.node.engine.catalog import Catalog
 from raftstorage.node.engine.schema import LINKED_CHUNKS_FORMAT, FileExtent, read_file_extent, seal
 from raftstorage.node.engine.state import SharedState
 from raftstorage.node.engine.store.blob_files import BlobFiles, LogSegment, LogSegments
+from raftstorage.node.engine.store.bounded_scan import BoundedScan
 from raftstorage.node.engine.store.kv import NAMED_FAMILIES, Change, KeyValueStore
 from raftstorage.node.engine.types import EngineError
 
@@ -174,9 +175,13 @@ def _scan_extents(store: KeyValueStore) -> Iterator[list[tuple[tuple[str, bytes]
     """
     for family in _COPY_TARGETS:
         start = b""
-        while items := list(itertools.islice(store.scan(family, start), EXTENTS_PER_STEP)):
+        while True:
+            scan = BoundedScan(store, family)  # This runs in a worker thread, but an iterator holds the GIL.
+            items = list(itertools.islice(scan.forward(start), EXTENTS_PER_STEP))
+            if not (items or scan.paused_at):
+                break
             yield [((family, key), read_file_extent(key, sealed)) for key, sealed in items]
-            start = items[-1][0] + b"\0"
+            start = scan.paused_at or items[-1][0] + b"\0"
 
 
 def read_extent(files: BlobFiles, key: bytes, sealed: bytes) -> bytes:

@@ -18,13 +18,15 @@ never get one, which is what allows a sweep to delete the object.
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from itertools import islice
 
+from raftstorage.node.engine.blob_data.chunk_store import ChunkStore
 from raftstorage.node.engine.reads.reader import Reader
 from raftstorage.node.engine.schema import OFFLOADED_FORMAT, StoredBlob, blob_key, seal, unseal
 from raftstorage.node.engine.state import EngineState
-from raftstorage.node.engine.store.kv import Change, DeleteRange
+from raftstorage.node.engine.store.bounded_scan import BoundedScan
+from raftstorage.node.engine.store.kv import Change, prefix_end
 from raftstorage.node.engine.types import Z64, ApplyResult
 from raftstorage.proto import FIRST_PASS_LEVEL
 from raftstorage.proto import storage_pb2 as pb
@@ -77,9 +79,10 @@ class Tier:
         total_bytes: The total size of those blobs.
     """
 
-    def __init__(self, state: EngineState, reader: Reader, folder: str) -> None:
+    def __init__(self, state: EngineState, reader: Reader, chunk_store: ChunkStore, folder: str) -> None:
         self._state = state
         self._reader = reader
+        self._chunk_store = chunk_store
         self.folder = folder
         self.cursor, self.min_size = Z64, 0
         self.blobs = self.total_bytes = 0
@@ -166,7 +169,7 @@ class Tier:
             changes += [
                 (FAMILY, _BY_NUMBER + blob_key(blob.number), seal(name)),
                 (FAMILY, _BY_OBJECT + name, seal(_CONTENT.pack(blob.size, blob.crc32c))),
-                *self._chunk_deletions(blob.number),
+                *self._chunk_store.plan_deletion(blob.number, blob.size),
             ]
             self.blobs += 1
             self.total_bytes += blob.size
@@ -177,11 +180,6 @@ class Tier:
             changes.append(self._totals_change())
         self.cursor, self.min_size = min(mark.cursor, self._state.last_tid), mark.min_size
         changes.append(("meta", _CURSOR_KEY, seal(_CURSOR.pack(self.cursor, self.min_size))))
-
-    def _chunk_deletions(self, number: int) -> tuple[Change, Change]:
-        """Return the changes that delete the bytes of a blob, but not its reference count."""
-        end = DeleteRange(blob_key(number + 1))
-        return ("blobs", blob_key(number, 0), end), ("kept", blob_key(number), end)
 
     def _totals_change(self) -> Change:
         return FAMILY, _TOTALS_KEY, seal(_TOTALS.pack(self.blobs, self.total_bytes))
@@ -221,16 +219,21 @@ class Tier:
         """Return whether the object holds a blob of this database."""
         return self._read(FAMILY, _object_row_key(key)) is not None
 
-    def list_blobs(self, after: BlobKey | None, count: int) -> list[pb.OffloadedBlob]:
-        """Return up to `count` offloaded blobs whose object keys follow `after`, in the order of those keys."""
+    def list_blobs(self, after: BlobKey | None, count: int) -> Generator[None, None, list[pb.OffloadedBlob]]:
+        """Return up to `count` offloaded blobs whose object keys follow `after`, in the order of those keys.
+
+        Yields between the steps that cross the rows of removed blobs.
+        """
         start = _BY_OBJECT if after is None else _object_row_key(after) + b"\0"
-        found = []
-        for key, sealed in islice(self._state.store.scan(FAMILY, start), count):
-            if not key.startswith(_BY_OBJECT):
-                break
-            epoch, oid, serial = _OBJECT.unpack(key[len(_BY_OBJECT) :])
-            size, crc32c = _CONTENT.unpack(unseal(FAMILY, key, sealed))
-            found.append(pb.OffloadedBlob(oid=oid, serial=serial, size=size, crc32c=crc32c, epoch=epoch))
+        found: list[pb.OffloadedBlob] = []
+        while start:
+            scan = BoundedScan(self._state.store, FAMILY)
+            for key, sealed in islice(scan.forward(start, prefix_end(_BY_OBJECT)), count - len(found)):
+                epoch, oid, serial = _OBJECT.unpack(key[len(_BY_OBJECT) :])
+                size, crc32c = _CONTENT.unpack(unseal(FAMILY, key, sealed))
+                found.append(pb.OffloadedBlob(oid=oid, serial=serial, size=size, crc32c=crc32c, epoch=epoch))
+            if start := scan.paused_at:
+                yield
         return found
 
     def replicated_items(self) -> Iterator[tuple[str, bytes, bytes]]:

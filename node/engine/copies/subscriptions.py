@@ -12,7 +12,7 @@ from collections.abc import Iterator
 from raftstorage.node.engine.reads.reader import MAX_ID
 from raftstorage.node.engine.schema import seal, unseal
 from raftstorage.node.engine.state import EngineState
-from raftstorage.node.engine.store.kv import Change, DeleteRange, KeySpace
+from raftstorage.node.engine.store.kv import Change, DeleteRange, KeySpace, scan_prefix
 from raftstorage.node.engine.types import Z64, ApplyResult
 from raftstorage.proto import (
     BACKUP_STATUS_LEVEL,
@@ -265,10 +265,7 @@ def _event_number(key: bytes) -> int:
 
 def _scan(store: KeySpace, prefix: bytes, start: bytes = b"") -> Iterator[tuple[bytes, bytes]]:
     """Yield the items of the `packing` family whose keys have `prefix`, starting at `start`."""
-    for key, sealed in store.scan("packing", start or prefix):
-        if not key.startswith(prefix):
-            return
-        yield key, sealed
+    return scan_prefix(store, "packing", prefix, start)
 
 
 def scan_subscription_items(store: KeySpace) -> Iterator[tuple[bytes, bytes]]:

@@ -61,9 +61,8 @@ class GcMarks:
     def read_pages(self, first: int, count: int) -> list[MarkedPage]:
         """Return up to `count` pages, starting at page `first`. Some may be newer than `mark_progress`."""
         found = []
-        for key, sealed in itertools.islice(self._state.store.scan("packing", _marks_key(first)), count):
-            if not key.startswith(_MARKS_KEY):
-                break
+        items = self._state.store.scan("packing", _marks_key(first), _MARKS_END_KEY)
+        for key, sealed in itertools.islice(items, count):
             bits = unseal("packing", key, sealed)
             page = int.from_bytes(key[len(_MARKS_KEY) :], "big")
             found.append(MarkedPage(page, bits[:PAGE_BYTES], bits[PAGE_BYTES:]))
@@ -72,7 +71,7 @@ class GcMarks:
 
 def scan_mark_items(store: KeySpace) -> Iterator[tuple[bytes, bytes]]:
     """Yield all keys and values that this module stores in the `packing` family."""
-    return itertools.takewhile(lambda pair: pair[0] < _MARKS_END_KEY, store.scan("packing", _PROGRESS_KEY))
+    return store.scan("packing", _PROGRESS_KEY, _MARKS_END_KEY)
 
 
 def _marks_key(page: int) -> bytes:

@@ -39,13 +39,18 @@ from raftstorage.node.engine.schema import (
     unseal,
 )
 from raftstorage.node.engine.state import EngineState
-from raftstorage.node.engine.store.kv import Change
+from raftstorage.node.engine.store.bounded_scan import BoundedScan
+from raftstorage.node.engine.store.kv import Change, Item
 from raftstorage.node.engine.types import Z64, ApplyResult, EngineError, Pack
 from raftstorage.proto import KEEP_GARBAGE_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 
 #: Maximum number of oids in a CollectCommand.
 MAX_COLLECTED_OIDS = 1000
+#: In a step's budget, an item counts once more for each ITEM_BYTES of its value.
+ITEM_BYTES = 2048
+#: A released blob counts as this many items, because the lookup of its reference count reads a chunk from disk.
+BLOB_WEIGHT = 15
 
 PACK_KEY = b"pack"
 KEEP_GARBAGE_KEY = b"keep-garbage"
@@ -336,10 +341,11 @@ class Packs:
         oid, candidate = b"", b""
         size, header = 0, _PLAIN  # The size and header of `candidate`.
         scanned, begin, limit = 0, removal.key, max(budget, 2)
-        for key, sealed in self._state.store.scan("records", begin):
+        scan = BoundedScan(self._state.store, "records")
+        for key, sealed in self._scan_records(scan, begin):
             if candidate and not key.startswith(oid):
                 if header.no_data:
-                    self._remove_deletion(candidate, header, removal, removed, changes)
+                    scanned += self._remove_deletion(candidate, header, removal, removed, changes)
                 candidate = b""
             # The next step resumes at `candidate` and reads it again. Stop only after passing this step's start
             # key, so that every step makes progress, however large its first record is.
@@ -347,13 +353,13 @@ class Packs:
                 removal.key = candidate or key
                 removal.done -= bool(candidate)
                 break
+            weight = 1 + len(sealed) // ITEM_BYTES
+            scanned += weight
             if key[8:] > packed:
-                scanned += 1
                 if candidate and header.no_data:
-                    self._remove_deletion(candidate, header, removal, removed, changes)
+                    scanned += self._remove_deletion(candidate, header, removal, removed, changes)
                 candidate = b""
                 continue
-            scanned += 1
             value = unseal("records", key, sealed)
             if is_plain(value) and not orphaned:
                 following, following_size = _PLAIN, plain_size(value)
@@ -361,7 +367,7 @@ class Packs:
                 following = read_record_header(key, sealed)
                 following_size = following.size
                 if following.first_fragment in orphaned:
-                    scanned -= bool(candidate)
+                    scanned -= weight if candidate else 0
                     continue
                 scanned += following.chunks // 4
             if not candidate:
@@ -374,15 +380,27 @@ class Packs:
                 tid = candidate[8:]
                 removed[tid] = removed.get(tid, 0) + 1
             else:
-                self._remove_record(candidate, header, removal, removed, changes)
+                scanned += self._remove_record(candidate, header, removal, removed, changes)
             candidate, size, header = key, following_size, following
         else:
             if candidate and header.no_data:
                 self._remove_deletion(candidate, header, removal, removed, changes)
-            removal.phase, removal.key, removal.done = _TRANSACTIONS, b"", 0
+            removal.key = scan.paused_at
+            if not removal.key:
+                removal.phase, removal.done = _TRANSACTIONS, 0
         before = self._removed_counts(removed)
         for tid, count in removed.items():
             changes.append(("packing", _REMOVED_COUNT_KEY + tid, seal((before[tid] + count).to_bytes(8, "big"))))
+
+    def _scan_records(self, scan: BoundedScan, start: bytes) -> Iterator[Item]:
+        """Yield the records from `start`, and pause only after all of an object's revisions up to the pack tid."""
+        item = None
+        for item in scan.forward(start):
+            yield item
+        if item is not None and b"" < scan.paused_at < (end := item[0][:8] + self._state.pack.tid + b"\0"):
+            # Packs remove the oldest revisions first, so none of their deletions lies in this range.
+            yield from self._state.store.scan("records", scan.paused_at, end)
+            scan.paused_at = end
 
     def _remove_deletion(
         self,
@@ -391,10 +409,10 @@ class Packs:
         removal: RemovalProgress,
         removed: dict[bytes, int],
         changes: list[Change],
-    ) -> None:
+    ) -> int:
         """Remove a deletion that is the object's last revision at the pack tid. All older revisions are gone."""
-        self._remove_record(key, header, removal, removed, changes)
         removal.removed_objects += 1
+        return self._remove_record(key, header, removal, removed, changes)
 
     def _remove_record(
         self,
@@ -403,7 +421,9 @@ class Packs:
         removal: RemovalProgress,
         removed: dict[bytes, int],
         changes: list[Change],
-    ) -> None:
+    ) -> int:
+        """Remove a record, and return how many items its blob counts as in the step's budget."""
+        before = len(changes)
         changes.append(("records", key, None))
         if header.chunks or header.blob is not None:
             changes += [("data", each, None) for each in chunk_keys(key, header)]
@@ -412,6 +432,7 @@ class Packs:
         # The size of a garbage object was already counted when it was collected.
         removal.size += 0 if header.no_data else header.size
         removed[key[8:]] = removed.get(key[8:], 0) + 1
+        return 0 if header.blob is None else BLOB_WEIGHT + (len(changes) - before) // 4
 
     def _removed_counts(self, tids: Collection[bytes]) -> dict[bytes, int]:
         """Return the number of records removed so far from each transaction."""
@@ -428,18 +449,19 @@ class Packs:
             changes.append(("pages", page_key(removal.fragment, removal.pages), None))
 
     def _remove_transactions(self, removal: RemovalProgress, budget: int, changes: list[Change]) -> None:
-        batch = list(itertools.islice(self._state.store.scan("transactions", removal.key), budget + 1))
-        removed_counts = self._removed_counts([tid for tid, _ in batch])
-        for scanned, (tid, sealed) in enumerate(batch):
-            if (
-                tid >= self._state.pack.tid
-                # Keep the transaction at the pack tid, because clients wait for its invalidation to know that they
-                # have caught up.
-            ):
-                break
+        scan = BoundedScan(self._state.store, "transactions")
+        batch: list[Item] = []
+        scanned, following = 0, b""
+        # Keep the transaction at the pack tid, because clients wait for its invalidation to know that they have
+        # caught up.
+        for tid, sealed in scan.forward(removal.key, self._state.pack.tid):
             if scanned >= budget:
-                removal.key = tid
-                return
+                following = tid
+                break
+            scanned += 1 + len(sealed) // ITEM_BYTES
+            batch.append((tid, sealed))
+        removed_counts = self._removed_counts([tid for tid, _ in batch])
+        for tid, sealed in batch:
             header = read_transaction_header(tid, sealed)
             removed, records = removed_counts[tid], header.paged_oids + len(header.info.records)
             if removed > records:
@@ -455,7 +477,9 @@ class Packs:
                     removal.key, removal.fragment, removal.pages = tid, header.first_fragment, header.pages
                     return
             removal.done += 1
-        removal.phase, removal.key = _DONE, b""
+        removal.key = following or scan.paused_at
+        if not removal.key:
+            removal.phase = _DONE
 
 
 def _seal_pack(pack: Pack) -> bytes:

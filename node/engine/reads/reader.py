@@ -2,7 +2,7 @@
 
 Packed revisions may still be on disk, so reads filter them out. Of an object's revisions that are not newer than
 the pack, only the latest is visible, and only if it is not a deletion. Removing the others oldest first therefore
-never makes a hidden revision visible.
+never makes a hidden revision visible. No lookup seeks below the pack tid, among the removed revisions.
 """
 
 from __future__ import annotations
@@ -25,6 +25,7 @@ from raftstorage.node.engine.schema import (
     unseal,
 )
 from raftstorage.node.engine.state import EngineState
+from raftstorage.node.engine.store.bounded_scan import BoundedScan, ScanPaused
 from raftstorage.node.engine.types import (
     Z64,
     EngineError,
@@ -89,8 +90,9 @@ class PagedOids:
 class Reader:
     """Reads committed data: everything up to `last_tid`, except for orphaned fragments."""
 
-    def __init__(self, state: EngineState) -> None:
+    def __init__(self, state: EngineState, retention: int) -> None:
         self._state = state
+        self._retention = retention  # The number of entries after which a transaction id expires.
 
     # ---- records -------------------------------------------------------------------------------------
 
@@ -107,12 +109,6 @@ class Reader:
         while self._state.orphaned and found is not None and found[:8] == oid and self._is_orphaned(found):
             found = self._state.store.floor_key("records", oid + before_tid(found[8:]))
         return found if found is not None and found[:8] == oid else None
-
-    def _is_visible(self, key: bytes) -> bool:
-        """Return whether a stored record is visible after the latest pack. The record must be committed."""
-        if key[8:] > self._state.pack.tid:
-            return True
-        return self.latest_key(key[:8], self._state.pack.tid) == key and not self.is_deletion(key)
 
     def is_deletion(self, key: bytes) -> bool:
         return read_record_header(key, self._state.require("records", key)).no_data
@@ -140,19 +136,19 @@ class Reader:
         # The key is oid + tid. If either had the wrong length, the key would refer to a different oid and tid.
         if len(oid) != 8 or len(tid) != 8:
             raise KeyError(oid)
-        bound = min(before_tid(tid), self._state.last_tid)
-        found, following = self._state.store.find_neighbors("records", oid + bound, 8)
+        packed, gaps, last = self._state.pack.tid, self._state.gaps, self._state.last_tid
+        bound = last if tid > last else max(before_tid(tid), packed)
+        found, following = self._state.store.find_neighbors("records", oid + bound)
         if self._state.orphaned:
             while found is not None and self._is_orphaned(*found):
-                found = self._state.store.find_neighbors("records", oid + before_tid(found[0][8:]), 8)[0]
+                found = self._state.store.find_neighbors("records", oid + before_tid(found[0][8:]))[0]
             while following is not None and self._is_orphaned(following):
-                following = self._state.store.find_neighbors("records", following, 8)[1]
+                following = self._state.store.find_neighbors("records", following)[1]
         has_later_revision = following is not None and following[8:] <= self._state.last_tid
         after = following[8:] if has_later_revision and following is not None else None
-        packed, gaps = self._state.pack.tid, self._state.gaps
         if gaps:
             packed = max(packed, gaps.find_end(tid))
-        if found is not None:
+        if found is not None and found[0][8:] < tid:
             key, sealed = found
             data, large = read_inline_data(key, sealed), False
             if data is None:
@@ -183,7 +179,7 @@ class Reader:
         if self._state.orphaned or len(oid) != 8 or len(tid) != 8:
             return None
         found, following = self._state.store.find_neighbors(
-            "records", oid + (written if tid > written else before_tid(tid)), 8
+            "records", oid + (written if tid > written else max(before_tid(tid), self._state.pack.tid))
         )
         if found is None:
             return None
@@ -194,7 +190,7 @@ class Reader:
             data = None if header.no_data else header.inline
         after = following[8:] if following is not None and following[8:] <= written else None
         packed = self._state.pack.tid
-        if data is None or (serial <= packed and after is not None and after <= packed):
+        if data is None or serial >= tid or (serial <= packed and after is not None and after <= packed):
             return None
         if after is not None and self._state.gaps.find(after):
             return None
@@ -208,18 +204,20 @@ class Reader:
         Objects that are not stored inline are omitted. If `current` is true, objects that have a later revision
         are also omitted.
         """
-        bound = min(before_tid(tid), self._state.written_tid)
+        bound = min(max(before_tid(tid), self._state.pack.tid), self._state.written_tid)
         records: dict[bytes, tuple[bytes, bytes]] = {}
         if self._state.orphaned or len(tid) != 8:
             return records
         # In sorted order, the iterator can step to a nearby oid instead of seeking.
         for oid in sorted(oid for oid in oids if len(oid) == 8):
-            found, following = self._state.store.find_neighbors("records", oid + bound, 8)
+            found, following = self._state.store.find_neighbors("records", oid + bound)
             is_seen = following is None or (
                 not current and following[8:] > self._state.pack.tid and not self._state.gaps.find(following[8:])
             )
             if found is not None and is_seen and (data := read_inline_data(*found)) is not None:
-                records[oid] = data, found[0][8:]
+                serial = found[0][8:]
+                if serial < tid:
+                    records[oid] = data, serial
         return records
 
     def load_serial(self, oid: bytes, serial: bytes) -> bytes:
@@ -298,16 +296,15 @@ class Reader:
         there is no such revision.
         """
         revisions: list[pb.Revision] = []
-        cost = 0
-        for key, sealed in self._state.store.scan_back(
-            "records", oid + min(before_tid(before), self._state.last_tid)
-        ):
+        cost, packed = 0, self._state.pack.tid
+        start = oid + min(max(before_tid(before), packed), self._state.last_tid)
+        for key, sealed in self._state.store.scan_back("records", start, oid):
             if key[:8] != oid:
                 break
             header = read_record_header(key, sealed)
             if header.first_fragment in self._state.orphaned:
                 continue
-            if not self._is_visible(key):
+            if key[8:] >= before or (key[8:] <= packed and header.no_data):
                 break
             if len(revisions) >= min(size, MAX_HISTORY_ITEMS) or cost > MAX_HISTORY_BYTES:
                 return revisions, True
@@ -324,6 +321,8 @@ class Reader:
                     no_data=header.no_data,
                 )
             )
+            if key[8:] <= packed:
+                break
         if not revisions:
             raise KeyError(oid)
         return revisions, False
@@ -345,9 +344,10 @@ class Reader:
                 transaction_id = unseal("id_order", key, sealed)
                 yield unseal("ids", transaction_id, self._state.require("ids", transaction_id))[:8], transaction_id
 
-        newest = next(self._state.store.scan_back("id_order", MAX_ID), None)
-        indexes = range(0 if newest is None else int.from_bytes(newest[0]) + 1)
-        begin = bisect_left(indexes, first, key=lambda index: next(committed(index))[0])
+        oldest = max(0, self._state.entry_count - self._retention + 1)  # Do not cross the expired ids.
+        newest = next(self._state.store.scan_back("id_order", MAX_ID, oldest.to_bytes(8)), None)
+        indexes = range(oldest, 0 if newest is None else int.from_bytes(newest[0]) + 1)
+        begin = oldest + bisect_left(indexes, first, key=lambda index: next(committed(index))[0])
         return dict(itertools.takewhile(lambda found: found[0] <= last, committed(begin)))
 
     def oid_page(self, header: TransactionHeader, page: int) -> tuple[bytes, ...]:
@@ -371,7 +371,7 @@ class Reader:
         """Return a page of transactions with `start` <= tid <= `stop`, and the next position or None at the end.
 
         A page normally holds complete transactions, up to `max_bytes` in total. It may be shorter, or even empty,
-        if the transactions have very many records. A larger transaction is split: the position then has a positive
+        to bound the work. A larger transaction is split: the position then has a positive
         `skip`, and the next page continues with its records. At least one record is read, however large it is.
         Transactions whose records were all packed are omitted.
 
@@ -386,9 +386,8 @@ class Reader:
         """
         page: list[pb.CommittedTransaction] = []
         size = items = 0
-        for tid, sealed in self._state.store.scan("transactions", start):
-            if stop is not None and tid > stop:
-                break
+        scan = BoundedScan(self._state.store, "transactions")
+        for tid, sealed in scan.forward(start, None if stop is None else stop + b"\0"):
             if (page and size + len(sealed) > max_bytes) or items >= MAX_PAGE_ITEMS:
                 return page, ScanPosition(tid)
             size += len(sealed)
@@ -425,7 +424,7 @@ class Reader:
                 page.append(info)
             else:
                 size -= len(sealed)
-        return page, None
+        return page, ScanPosition(scan.paused_at) if scan.paused_at else None
 
     def _find_gap_end(self, tid: bytes) -> bytes:
         """Return the end of the gap that contains the state at `tid`, or b"" if a pack covers it or there is none.
@@ -510,19 +509,24 @@ class Reader:
         Transactions at or before the pack tid may be missing if they are no longer visible, but the latest of them
         is always included. The call may stop early to bound its work, so only an empty result means that there are
         no more transactions.
+
+        If `tid` is before the pack tid, the call may raise ScanPaused, whose position is the next call's `tid`.
         """
         found: list[TransactionChanges] = []
         cost = 0
         if tid == MAX_ID:
             return found
         above = (int.from_bytes(tid, "big") + 1).to_bytes(8, "big")
-        for key, sealed in itertools.islice(self._state.store.scan("transactions", above), limit):
+        scan = BoundedScan(self._state.store, "transactions")
+        for key, sealed in itertools.islice(scan.forward(above), limit):
             cost += len(sealed)
             if found and cost > MAX_CHANGED_BYTES:
                 break
             header = read_transaction_header(key, sealed)
             oids = self.changed_oids(header)
             found.append((key, oids if header.pages else oids.last_page))
+        if scan.paused_at and not found:
+            raise ScanPaused(before_tid(scan.paused_at))
         return found
 
 

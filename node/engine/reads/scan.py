@@ -7,8 +7,11 @@ from collections.abc import Callable, Iterator, Sequence
 from raftstorage.node.engine.reads.reader import MAX_ID, Reader, before_tid
 from raftstorage.node.engine.schema import read_inline_data, read_record_header, read_transaction_header
 from raftstorage.node.engine.state import EngineState
+from raftstorage.node.engine.store.bounded_scan import BoundedScan
+from raftstorage.node.engine.store.kv import prefix_end
 from raftstorage.node.engine.types import PackedError, RecordTooLarge, Revision
 from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.tids import next_tid
 
 #: A call stops after scanning this many objects or records, which takes a few milliseconds.
 MAX_SCAN_ITEMS = 300
@@ -25,14 +28,6 @@ class Scanner:
 
     # ---- objects -------------------------------------------------------------------------------------
 
-    def _first_oid_from(self, start: bytes) -> bytes:
-        """Return the first oid >= `start` that has a record, visible or not, or b"" if there is no such oid."""
-        return self._oid_after(start.ljust(8, b"\0") + bytes(8))
-
-    def _oid_after(self, key: bytes) -> bytes:
-        _found, following = self._state.store.find_neighbors("records", key)
-        return b"" if following is None else following[:8]
-
     def current_page(
         self, start: bytes, before: bytes, max_bytes: int, max_data_bytes: int | None = None
     ) -> tuple[list[pb.FoundRecord], bytes]:
@@ -41,7 +36,7 @@ class Scanner:
         The oid to resume at is b"" on the last page. Only revisions older than the tid `before` are considered, or
         all revisions if `before` is b"". Deleted objects are omitted. A page holds up to `max_bytes`, or a single
         larger record. It may be shorter, or even empty, to bound the work. For `max_data_bytes`, see
-        `Reader.transactions`.
+        `Reader.transactions`. After an empty page, the oid to resume at may be followed by a tid.
 
         Raises PackedError if `before` is not later than the pack tid, or is inside a gap.
         """
@@ -49,7 +44,8 @@ class Scanner:
             raise PackedError(packed)
         page: list[pb.FoundRecord] = []
         size = scanned = 0
-        oid = self._first_oid_from(start)
+        scan = BoundedScan(self._state.store, "records")
+        oid = _find_oid(scan, start)
         while oid and scanned < MAX_SCAN_ITEMS:
             scanned += 1
             large = 0
@@ -67,29 +63,37 @@ class Scanner:
                 record = pb.Record(data=revision.data, serial=revision.serial)
                 record.next_serial = revision.next_serial or b""
                 page.append(pb.FoundRecord(oid=oid, record=record, large=large))
-            oid = self._oid_after(oid + MAX_ID)
-        return page, oid
+            oid = _find_oid(scan, oid + MAX_ID + b"\0")
+        return page, oid or (scan.paused_at[:8] if page else scan.paused_at)
 
     def scan_unchanged(
         self, start: bytes, budget: int, is_known: Callable[[bytes], bool] = lambda oid: False
     ) -> tuple[list[bytes], bytes]:
-        """Return the oids >= `start` of objects unchanged since the pack, and the next oid or b"" at the end.
+        """Return the oids >= `start` of objects unchanged since the pack, and the next `start`.
 
-        The call scans up to `budget` objects, and omits those for which `is_known` returns true.
+        The call scans up to `budget` objects, and omits those for which `is_known` returns true. The next
+        `start` is b"" at the end. Otherwise it is an oid, which may be followed by a tid.
         """
         oids: list[bytes] = []
         start, scanned = start.ljust(8, b"\0"), 0
-        while start and scanned < budget:
-            start, scanned = self._scan_sequentially(start, scanned, budget, is_known, oids)
+        scan = BoundedScan(self._state.store, "records")
+        while start and scanned < budget and not scan.paused_at:
+            start, scanned = self._scan_sequentially(scan, start, scanned, budget, is_known, oids)
         return oids, start
 
     def _scan_sequentially(
-        self, start: bytes, scanned: int, budget: int, is_known: Callable[[bytes], bool], oids: list[bytes]
+        self,
+        scan: BoundedScan,
+        start: bytes,
+        scanned: int,
+        budget: int,
+        is_known: Callable[[bytes], bool],
+        oids: list[bytes],
     ) -> tuple[bytes, int]:
         """Append unchanged objects to `oids`, and return the next oid and the new `scanned` count."""
         oid = key = sealed = b""
         last, revisions = self._state.last_tid, 0
-        for following, value in self._state.store.scan("records", start):
+        for following, value in scan.forward(start):
             if not oid or not following.startswith(oid):
                 if oid and not is_known(oid) and self._is_unchanged(key, sealed):
                     oids.append(oid)
@@ -102,15 +106,13 @@ class Scanner:
             key, sealed = following, value
             if revisions > MAX_SCANNED_REVISIONS or key[8:] > last or self._state.orphaned:
                 break
-        else:
-            if oid and not is_known(oid) and self._is_unchanged(key, sealed):
-                oids.append(oid)
-            return b"", scanned
-        # Seek to the latest revision, because the object has many revisions or may have uncommitted records.
+        if not oid:
+            return scan.paused_at, scanned
+        # Seek to the latest revision, because the scan may have stopped before it, or at an uncommitted record.
         newest = None if is_known(oid) else self._reader.latest_key(oid, last)
         if newest is not None and self._is_unchanged(newest, self._state.require("records", newest)):
             oids.append(oid)
-        return self._oid_after(oid + MAX_ID), scanned
+        return b"" if oid == MAX_ID else max(prefix_end(oid), scan.paused_at), scanned
 
     def _is_unchanged(self, newest: bytes, sealed: bytes) -> bool:
         return newest[8:] <= self._state.pack.tid and not read_record_header(newest, sealed).no_data
@@ -153,7 +155,8 @@ class Scanner:
         scanned = 0
         start = before[:8] if len(before) > 8 else before_tid(before) if before else MAX_ID
         previous = b""
-        for tid, sealed in self._state.store.scan_back("transactions", start):
+        scan = BoundedScan(self._state.store, "transactions")
+        for tid, sealed in scan.backward(start):
             if len(found) == count or scanned >= MAX_SCAN_ITEMS:
                 return found, previous
             scanned += 1
@@ -170,4 +173,9 @@ class Scanner:
                 else:
                     continue
             found.append(self._reader.transaction_info(header))
-        return found, b""
+        return found, scan.paused_at and next_tid(scan.paused_at)
+
+
+def _find_oid(scan: BoundedScan, start: bytes) -> bytes:
+    """Return the oid of the first record from `start`, visible or not, or b"" if the scan ends or pauses."""
+    return next(scan.forward(start), (b"",))[0][:8]

@@ -23,6 +23,12 @@ class FamilyRange(NamedTuple):
     end: bytes
 
 
+class SkipLimitExceeded(Exception):
+    """A scan gave up, rather than skip more than `max_skipped` deleted or overwritten keys for one item."""
+
+
+#: A key and its value.
+Item = tuple[bytes, bytes]
 #: One write to the store, as (family, key, value). A value of None deletes the key.
 Change = tuple[str, bytes, bytes | DeleteRange | None]
 
@@ -41,6 +47,9 @@ class KeySpace(Protocol):
     """The keys of one database, ordered bytewise within each family.
 
     A key space belongs to one thread. Other threads may call `find_neighbors`.
+
+    Deleted keys cost time until they are compacted. `find_neighbors` and the `floor_` methods therefore consider
+    only the keys of one object, which share their first 8 bytes. For scans, see `bounded_scan.py`.
     """
 
     @property
@@ -52,29 +61,28 @@ class KeySpace(Protocol):
     def get_many(self, family: str, keys: Sequence[bytes]) -> Sequence[bytes | None]:
         """Return the value of each key. This takes about half the time of calling `get` for each key."""
 
-    def find_neighbors(
-        self, family: str, key: bytes, prefix_bytes: int = 0
-    ) -> tuple[tuple[bytes, bytes] | None, bytes | None]:
-        """Return the item with the greatest key <= `key`, and the smallest key > `key`. Either may be None.
-
-        Pass `prefix_bytes=8` to consider only keys with the same oid. The lookup then does not have to skip the
-        deleted keys of adjacent objects.
-        """
+    def find_neighbors(self, family: str, key: bytes) -> tuple[Item | None, bytes | None]:
+        """Return the object's item with the greatest key <= `key`, and its smallest key > `key`, if they exist."""
 
     def floor_key(self, family: str, key: bytes) -> bytes | None:
-        """Return the greatest key <= `key`, or None if there is no such key."""
+        """Return the object's greatest key <= `key`, or None if there is no such key."""
 
     def floor_keys(self, family: str, keys: Sequence[bytes]) -> list[bytes | None]:
         """Return the `floor_key` of each key."""
 
     def floor_items(self, family: str, keys: Sequence[bytes]) -> list[tuple[bytes, bytes] | None]:
-        """For each of the ascending `keys`, return the item with the greatest key <= that key, or None."""
+        """For each of the ascending `keys`, return the item at its `floor_key`, or None."""
 
-    def scan(self, family: str, start: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the items with key >= `start` in ascending order, from a view taken when iteration starts."""
+    def scan(self, family: str, start: bytes, end: bytes | None = None, max_skipped: int = 0) -> Iterator[Item]:
+        """Yield the items with `start` <= key < `end` in ascending order, from a view taken when iteration starts.
 
-    def scan_back(self, family: str, start: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the items with key <= `start` in descending order."""
+        Unless `max_skipped` is 0, the iteration may raise SkipLimitExceeded.
+        """
+
+    def scan_back(
+        self, family: str, start: bytes, last: bytes | None = None, max_skipped: int = 0
+    ) -> Iterator[Item]:
+        """Yield the items with `start` >= key >= `last` in descending order. See `scan` for `max_skipped`."""
 
     def write(self, changes: Sequence[Change]) -> None:
         """Write the changes atomically: a crash keeps all changes or none."""
@@ -117,3 +125,13 @@ class KeyValueStore(KeySpace, Protocol):
 
     def close(self) -> None:
         """Close the store, after waiting for a running `flush` or `reclaim_space` step."""
+
+
+def prefix_end(prefix: bytes) -> bytes:
+    """Return a key above all keys that start with `prefix`, which must have a byte other than 0xFF."""
+    return (int.from_bytes(prefix) + 1).to_bytes(len(prefix))
+
+
+def scan_prefix(store: KeySpace, family: str, prefix: bytes, start: bytes = b"") -> Iterator[Item]:
+    """Yield the items from `start` whose keys have the text `prefix`, without crossing the keys that follow."""
+    return store.scan(family, start or prefix, prefix_end(prefix))

@@ -30,15 +30,16 @@ import rocksdict
 from raftstorage.node.engine.schema import FORMAT, STATE_KEY, read_state
 from raftstorage.node.engine.store.blob_files import LinkedBlobFiles
 from raftstorage.node.engine.store.compaction import MIN_BLOB_BYTES, reclaim_space
-from raftstorage.node.engine.store.kv import FAMILIES, NAMED_FAMILIES, Change, FamilyRange
+from raftstorage.node.engine.store.kv import FAMILIES, NAMED_FAMILIES, Change, FamilyRange, Item, prefix_end
 from raftstorage.node.engine.store.rocksdb_cursor import (
-    MAX_ITERATOR_STEPS,
     MAX_KEY_SUFFIX,
     PREFIX_BYTES,
+    PREFIX_OPTIONS,
     Cursor,
     check_iterator,
     total_order_options,
 )
+from raftstorage.node.engine.store.rocksdb_scans import scan_backward, scan_forward
 from raftstorage.node.engine.types import EngineError, EngineWriteError
 from raftstorage.proto.util.files import open_durably
 from raftstorage.proto.util.forks import check_fork, register_fork_reset
@@ -148,9 +149,6 @@ def update_format_file(directory: Path) -> None:
         for each in (path, temporary):
             with suppress(OSError):
                 each.unlink(missing_ok=True)
-
-
-_TOTAL_ORDER_OPTIONS = total_order_options()
 
 
 def table_bytes(disk_bytes: int) -> int:
@@ -300,95 +298,46 @@ class RocksStore:
             found: list[bytes | None] | None = self._db.get([prefix + key for key in keys])
         return found or ()
 
-    def find_neighbors(
-        self, family: str, key: bytes, prefix_bytes: int = 0
-    ) -> tuple[tuple[bytes, bytes] | None, bytes | None]:
-        prefix = _PREFIXES[family]
-        if prefix_bytes:
-            cursors = self._cursors
-            try:
-                cursor = cursors.pop()
-            except IndexError:
-                cursor = Cursor(self._db)
-            result = cursor.find_neighbors(prefix + key)
-            cursors.append(cursor)
-            return result
-        iterator = self._db.iter(_TOTAL_ORDER_OPTIONS)
-        iterator.seek_for_prev(prefix + key)
-        found = None
-        if iterator.valid():
-            if (at := iterator.key())[:1] == prefix:
-                found = (at[1:], iterator.value())
-            iterator.next()
-        else:
-            check_iterator(iterator)
-            iterator.seek(prefix + key)
-        if not iterator.valid():
-            check_iterator(iterator)
-            return found, None
-        following = iterator.key()
-        return found, following[1:] if following[:1] == prefix else None
+    def find_neighbors(self, family: str, key: bytes) -> tuple[Item | None, bytes | None]:
+        cursors = self._cursors
+        try:
+            cursor = cursors.pop()
+        except IndexError:
+            cursor = Cursor(self._db)
+        result = cursor.find_neighbors(_PREFIXES[family] + key)
+        cursors.append(cursor)
+        return result
 
     def floor_key(self, family: str, key: bytes) -> bytes | None:
         return self.floor_keys(family, (key,))[0]
 
     def floor_keys(self, family: str, keys: Sequence[bytes]) -> list[bytes | None]:
         prefix = _PREFIXES[family]
-        iterator = self._db.iter(_TOTAL_ORDER_OPTIONS)
+        iterator = self._db.iter(PREFIX_OPTIONS)
         result: dict[bytes, bytes | None] = {}
         for key in sorted(keys):  # In sorted order, each seek can reuse the blocks that the previous seek read.
             iterator.seek_for_prev(prefix + key)
-            found: bytes | None = None
             if iterator.valid():
-                found = iterator.key()
+                result[key] = iterator.key()[1:]
             else:
                 check_iterator(iterator)
-            result[key] = found[1:] if found is not None and found[:1] == prefix else None
+                result[key] = None
         return [result[key] for key in keys]
 
-    def floor_items(self, family: str, keys: Sequence[bytes]) -> list[tuple[bytes, bytes] | None]:
-        prefix = _PREFIXES[family]
-        iterator = self._db.iter(_TOTAL_ORDER_OPTIONS)
-        result: list[tuple[bytes, bytes] | None] = []
-        found: tuple[bytes, bytes] | None = None
-        at = b""  # The key after `found`, or b"" if that key is unknown.
-        for bound in keys:
-            key, steps = prefix + bound, 0
-            while at and at <= key and steps < MAX_ITERATOR_STEPS:
-                found = at[1:], iterator.value()
-                iterator.next()
-                at = iterator.key() if iterator.valid() else b""
-                steps += 1
-            if not at or at <= key:
-                iterator.seek_for_prev(key)
-                if iterator.valid():
-                    at = iterator.key()
-                    found = (at[1:], iterator.value()) if at[:1] == prefix else None
-                    iterator.next()
-                    at = iterator.key() if iterator.valid() else b""
-                else:
-                    check_iterator(iterator)
-                    found, at = None, b""
-            result.append(found)
-        return result
+    def floor_items(self, family: str, keys: Sequence[bytes]) -> list[Item | None]:
+        prefix, cursor = _PREFIXES[family], Cursor(self._db)
+        return [cursor.find_neighbors(prefix + key)[0] for key in keys]
 
-    def scan(self, family: str, start: bytes) -> Iterator[tuple[bytes, bytes]]:
+    def scan(self, family: str, start: bytes, end: bytes | None = None, max_skipped: int = 0) -> Iterator[Item]:
         prefix = _PREFIXES[family]
-        iterator = self._db.iter(_TOTAL_ORDER_OPTIONS)
-        iterator.seek(prefix + start)
-        while iterator.valid() and (key := iterator.key())[:1] == prefix:
-            yield key[1:], iterator.value()
-            iterator.next()
-        check_iterator(iterator)
+        bound = prefix_end(prefix) if end is None else prefix + end
+        return scan_forward(self._db, prefix + start, bound, max_skipped)
 
-    def scan_back(self, family: str, start: bytes) -> Iterator[tuple[bytes, bytes]]:
+    def scan_back(
+        self, family: str, start: bytes, last: bytes | None = None, max_skipped: int = 0
+    ) -> Iterator[Item]:
         prefix = _PREFIXES[family]
-        iterator = self._db.iter(_TOTAL_ORDER_OPTIONS)
-        iterator.seek_for_prev(prefix + start)
-        while iterator.valid() and (key := iterator.key())[:1] == prefix:
-            yield key[1:], iterator.value()
-            iterator.prev()
-        check_iterator(iterator)
+        return scan_backward(self._db, prefix + start, prefix + (last or b""), max_skipped)
 
     def prepare(self, changes: Sequence[Change]) -> Any:
         batch = rocksdict.WriteBatch(raw_mode=True)
@@ -578,7 +527,7 @@ def peek_meta(directory: Path, prefix: bytes) -> dict[bytes, bytes] | None:
     family, items = _PREFIXES["meta"], {}
     try:
         with _translate_errors("read"):
-            cursor = database.iter(_TOTAL_ORDER_OPTIONS)
+            cursor = database.iter(total_order_options())
             cursor.seek(family + prefix)
             while cursor.valid() and (key := cursor.key()).startswith(family + prefix):
                 items[key.removeprefix(family)] = cursor.value()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import rocksdict
+from raftstorage.node.engine.store.kv import SkipLimitExceeded
 from raftstorage.node.engine.types import EngineError
 
 #: A suffix that sorts after the remainder of any real key.
@@ -15,25 +16,24 @@ MAX_ITERATOR_STEPS = 8
 #: long scan would otherwise fill the cache, and evict the blocks that other reads need.
 MAX_CACHED_SCAN_OBJECTS = 10_000
 #: Maximum number of deleted keys that an iterator skips while it steps to another object.
-_MAX_SKIPPED_TOMBSTONES = 256
+MAX_SKIPPED_TOMBSTONES = 32
 #: The result of `find_neighbors`: the item at or before a key, and the next key.
 Neighbors = tuple[tuple[bytes, bytes] | None, bytes | None]
 
 
-def total_order_options() -> rocksdict.ReadOptions:
+def total_order_options(max_skipped: int = 0) -> rocksdict.ReadOptions:
     """Return read options for an iterator that crosses key prefixes. Without them, RocksDB would skip tables."""
     options = rocksdict.ReadOptions()
     options.set_total_order_seek(True)
+    options.set_max_skippable_internal_keys(max_skipped)
     return options
 
 
-_STEP_OPTIONS = total_order_options()
-_STEP_OPTIONS.set_max_skippable_internal_keys(_MAX_SKIPPED_TOMBSTONES)
-_SCAN_OPTIONS = total_order_options()
-_SCAN_OPTIONS.set_max_skippable_internal_keys(_MAX_SKIPPED_TOMBSTONES)
+_STEP_OPTIONS = total_order_options(MAX_SKIPPED_TOMBSTONES)
+_SCAN_OPTIONS = total_order_options(MAX_SKIPPED_TOMBSTONES)
 _SCAN_OPTIONS.fill_cache(False)  # type: ignore[call-arg]  # The type stub of rocksdict is wrong here.
-_PREFIX_OPTIONS = rocksdict.ReadOptions()
-_PREFIX_OPTIONS.set_prefix_same_as_start(True)
+PREFIX_OPTIONS = rocksdict.ReadOptions()
+PREFIX_OPTIONS.set_prefix_same_as_start(True)
 
 
 class Cursor:
@@ -84,7 +84,7 @@ class Cursor:
             self._scan_length = min(self._scan_length, 2 * MAX_CACHED_SCAN_OBJECTS) - MAX_ITERATOR_STEPS
         iterator = self._prefix_iterator
         if iterator is None:
-            iterator = self._prefix_iterator = self._database.iter(_PREFIX_OPTIONS)
+            iterator = self._prefix_iterator = self._database.iter(PREFIX_OPTIONS)
         iterator.seek_for_prev(prefix + MAX_KEY_SUFFIX)
         if not iterator.valid():
             check_iterator(iterator)
@@ -136,8 +136,13 @@ class Cursor:
 
 
 def check_iterator(iterator: rocksdict.RdictIter) -> None:
-    """Raise EngineError if an iterator became invalid because of an error rather than the end of the data."""
+    """Raise EngineError if an iterator became invalid because of an error rather than the end of the data.
+
+    Raises SkipLimitExceeded if the iterator has reached its limit of skipped keys.
+    """
     try:
         iterator.status()
     except Exception as error:  # rocksdict raises plain Exception instances.
+        if "Too many internal keys skipped" in str(error):
+            raise SkipLimitExceeded from None
         raise EngineError(f"cannot read the database: {error}") from error

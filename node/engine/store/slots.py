@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from raftstorage.node.engine.store.blob_files import BlobFiles
-from raftstorage.node.engine.store.kv import NAMED_FAMILIES, Change, DeleteRange, FamilyRange, KeyValueStore
+from raftstorage.node.engine.store.kv import NAMED_FAMILIES, Change, DeleteRange, FamilyRange, Item, KeyValueStore
 
 #: Slots are numbered from 0. The highest 16-bit value is only used as the end of the last slot's key range.
 SLOT_COUNT = (1 << 16) - 1
@@ -31,6 +31,7 @@ class SlotStore:
     def __init__(self, store: KeyValueStore, slot: int) -> None:
         self._store = store
         self._prefix = slot.to_bytes(2)
+        self._end = (slot + 1).to_bytes(2)
 
     def _encode(self, family: str, key: bytes) -> bytes:
         if family != "records":
@@ -50,10 +51,8 @@ class SlotStore:
         return key, item[1]
 
     def _decode_items(self, family: str, items: Iterator[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, bytes]]:
-        prefix, padding = self._prefix, _OID_PADDING if family == "records" else b""
+        padding = _OID_PADDING if family == "records" else b""
         for key, value in items:
-            if key[:2] != prefix:
-                return
             yield padding + key[2:], value
 
     def encode_changes(self, changes: Sequence[Change]) -> list[Change]:
@@ -78,16 +77,10 @@ class SlotStore:
     def get_many(self, family: str, keys: Sequence[bytes]) -> Sequence[bytes | None]:
         return self._store.get_many(NAMED_FAMILIES[family], [self._encode(family, key) for key in keys])
 
-    def find_neighbors(
-        self, family: str, key: bytes, prefix_bytes: int = 0
-    ) -> tuple[tuple[bytes, bytes] | None, bytes | None]:
-        if not prefix_bytes:
-            found, following = self._store.find_neighbors(NAMED_FAMILIES[family], self._encode(family, key))
-            return self._decode_item(family, found), self._decode(family, following)
-        # This is a load of one object, so both neighbors are records of this slot.
+    def find_neighbors(self, family: str, key: bytes) -> tuple[Item | None, bytes | None]:
         if key[:2] != _OID_PADDING:
             return None, None
-        found, following = self._store.find_neighbors(NAMED_FAMILIES[family], self._prefix + key[2:], prefix_bytes)
+        found, following = self._store.find_neighbors(NAMED_FAMILIES[family], self._prefix + key[2:])
         return found and (_OID_PADDING + found[0][2:], found[1]), following and _OID_PADDING + following[2:]
 
     def floor_key(self, family: str, key: bytes) -> bytes | None:
@@ -101,11 +94,16 @@ class SlotStore:
         found = self._store.floor_items(NAMED_FAMILIES[family], [self._encode(family, key) for key in keys])
         return [self._decode_item(family, item) for item in found]
 
-    def scan(self, family: str, start: bytes) -> Iterator[tuple[bytes, bytes]]:
-        return self._decode_items(family, self._store.scan(NAMED_FAMILIES[family], self._encode(family, start)))
+    def scan(self, family: str, start: bytes, end: bytes | None = None, max_skipped: int = 0) -> Iterator[Item]:
+        bound = self._end if end is None else self._encode(family, end)
+        items = self._store.scan(NAMED_FAMILIES[family], self._encode(family, start), bound, max_skipped)
+        return self._decode_items(family, items)
 
-    def scan_back(self, family: str, start: bytes) -> Iterator[tuple[bytes, bytes]]:
-        items = self._store.scan_back(NAMED_FAMILIES[family], self._encode(family, start))
+    def scan_back(
+        self, family: str, start: bytes, last: bytes | None = None, max_skipped: int = 0
+    ) -> Iterator[Item]:
+        bound = self._encode(family, last or b"")
+        items = self._store.scan_back(NAMED_FAMILIES[family], self._encode(family, start), bound, max_skipped)
         return self._decode_items(family, items)
 
     def write(self, changes: Sequence[Change]) -> None:

@@ -58,7 +58,7 @@ BARRIER_BYTES = 4096
 
 def _reads_only_blobs(request: object) -> bool:
     """Return whether a read needs no consistent state. A site must offload blobs even before it has one."""
-    return isinstance(request, pb.LoadBlob) or (
+    return isinstance(request, pb.LoadBlob | pb.ListOffloaded) or (
         isinstance(request, pb.ReadTransactions) and request.only_local_blobs
     )
 

@@ -46,7 +46,7 @@ def expires_committed_uploads() -> AbstractContextManager[object]:
 
     def take(self: Blobs, blob: StoredBlob, fragment: int, changes: list[Change]) -> None:
         if blob.is_shared:
-            self._adjust_refcount(blob.number, +1, changes)
+            self._adjust_refcount(blob, +1, changes)
 
     return mock.patch.object(Blobs, "claim", take)
 

@@ -9,8 +9,9 @@ from contextlib import AbstractContextManager, contextmanager
 from typing import IO, Any
 from unittest import mock
 
-from raftstorage.node.engine.blob_data.chunk_store import blob_deletions
+from raftstorage.node.engine.blob_data.chunk_store import ChunkStore
 from raftstorage.node.engine.blob_data.tier import Tier
+from raftstorage.node.engine.schema import blob_key
 from raftstorage.node.service.tier import TierHandlers
 from raftstorage.ops.tier import offloader, transfer
 from raftstorage.ops.tier.cluster import Epoch, TierCluster
@@ -62,7 +63,12 @@ def does_not_fence() -> AbstractContextManager[object]:
 
 
 def mark_deletes_the_reference_count() -> AbstractContextManager[object]:
-    return mock.patch.object(Tier, "_chunk_deletions", lambda self, number: blob_deletions(number))
+    plan = ChunkStore.plan_deletion
+    return mock.patch.object(
+        ChunkStore,
+        "plan_deletion",
+        lambda self, number, size: [*plan(self, number, size), ("blobs", blob_key(number), None)],
+    )
 
 
 def does_not_veto() -> AbstractContextManager[object]:

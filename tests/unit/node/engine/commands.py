@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Generator
+from typing import Any
+
 from raftstorage.node.engine.engine import Engine
 from raftstorage.node.engine.types import Z64, ApplyResult, ScanPosition, append_page
 from raftstorage.node.raft.types import Entry, EntryKind
@@ -65,6 +68,16 @@ def everything(engine: Engine, max_bytes: int = 1 << 30) -> list[pb.CommittedTra
 
 def feed(engine: StoreEngine, *commands: bytes) -> list[ApplyResult]:
     return [engine.apply(entry(engine.applied_index + 1, command)) for command in commands]
+
+
+def finish(steps: Generator[None, None, Any], after_step: Callable[[], None] = lambda: None) -> Any:
+    """Run all steps of a long read, and return its result."""
+    while True:
+        try:
+            next(steps)
+        except StopIteration as stop:
+            return stop.value
+        after_step()
 
 
 def crash_log() -> list[bytes]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from typing import Any
 
 from raftstorage.node.engine.store.kv import Change
 
@@ -32,14 +33,14 @@ class CountingStore(MemoryStore):
         self.lookups += 1
         return super().floor_key(family, key)
 
-    def scan(self, family: str, start: bytes) -> Iterator[tuple[bytes, bytes]]:
-        for key, value in super().scan(family, start):
+    def scan(self, family: str, start: bytes, *limits: Any) -> Iterator[tuple[bytes, bytes]]:
+        for key, value in super().scan(family, start, *limits):
             self.lookups += 1
             self.bytes += len(value)
             yield key, value
 
-    def scan_back(self, family: str, start: bytes) -> Iterator[tuple[bytes, bytes]]:
-        for key, value in super().scan_back(family, start):
+    def scan_back(self, family: str, start: bytes, *limits: Any) -> Iterator[tuple[bytes, bytes]]:
+        for key, value in super().scan_back(family, start, *limits):
             self.lookups += 1
             self.bytes += len(value)
             yield key, value

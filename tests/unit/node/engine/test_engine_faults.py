@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import subprocess
 import sys
-import time
 from collections.abc import Callable
 from pathlib import Path
 
@@ -294,29 +293,9 @@ def test_both_stores_return_the_same_results(
     for family in FAMILIES:
         for key in questions:
             assert memory.get(family, key) == rocks.get(family, key)
-            assert memory.find_neighbors(family, key) == rocks.find_neighbors(family, key)
-            assert memory.floor_key(family, key) == rocks.floor_key(family, key)
             assert list(memory.scan(family, key)) == list(rocks.scan(family, key))
             assert list(memory.scan_back(family, key)) == list(rocks.scan_back(family, key))
-        rising = sorted(questions)
-        assert memory.floor_items(family, rising) == rocks.floor_items(family, rising)
+            for bound in questions:
+                assert list(memory.scan(family, key, bound)) == list(rocks.scan(family, key, bound))
+                assert list(memory.scan_back(family, key, bound)) == list(rocks.scan_back(family, key, bound))
     rocks.close()
-
-
-def test_tombstones_of_an_adjacent_object_do_not_slow_down_reads(tmp_path: Path) -> None:
-    """Otherwise, packing an object with many revisions would slow down reads of its neighbor until compaction."""
-    store = RocksStore(tmp_path / "db")
-    mine, other = b"oid....1", b"oid....2"
-    store.write([("records", mine + p64(1), b"x")])
-
-    def seconds() -> float:
-        begun = time.process_time()
-        for _ in range(20):
-            assert store.find_neighbors("records", mine + p64(9), 8) == ((mine + p64(1), b"x"), None)
-        return time.process_time() - begun
-
-    before = min(seconds() for _ in range(5))
-    store.write([("records", other + p64(tid), b"x") for tid in range(50_000)])
-    store.write([("records", other + p64(tid), None) for tid in range(50_000)])
-    assert min(seconds() for _ in range(5)) < 20 * before
-    store.close()

@@ -207,7 +207,7 @@ def test_uncommitted_fragments_are_ignored(engine: StoreEngine) -> None:
     parts = [change(*range(start, start + 1000)) for start in range(100, 4100, 1000)]
     feed(engine, *in_fragments(b"%016d" % 10, 10, *parts, change(0))[:-1])
     feed(engine, *in_fragments(b"%016d" % 20, 20, change(1)))
-    assert engine.state.store.floor_key("records", p64(4100) + p64(0)) is not None, (
+    assert engine.state.store.floor_key("records", p64(100) + p64(99)) is not None, (
         "the orphaned fragments were removed too early for this test"
     )
     verification = engine.start_verification(engine.last_tid, False)

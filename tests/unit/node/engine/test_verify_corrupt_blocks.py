@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 from hypothesis import given
@@ -40,11 +41,11 @@ class BlockStore(MemoryStore):
 
     bad: tuple[tuple[bytes, bytes], ...] = ()
 
-    def scan(self, family: str, start: bytes) -> Iterator[tuple[bytes, bytes]]:
+    def scan(self, family: str, start: bytes, *limits: Any) -> Iterator[tuple[bytes, bytes]]:
         bad = self.bad if family == "records" else ()
         if any(first <= start <= last for first, last in bad):
             raise EngineError("a bad block")
-        for key, value in super().scan(family, start):
+        for key, value in super().scan(family, start, *limits):
             if any(first <= key <= last for first, last in bad):
                 raise EngineError("a bad block")
             yield key, value

@@ -6,6 +6,7 @@ from unittest.mock import Mock
 import pytest
 from raftstorage.node.raft.types import Role
 from raftstorage.node.service import tier
+from raftstorage.node.service.reads.scheduler import ReadScheduler
 from raftstorage.node.service.reads.tier_reader import ObjectUnavailable, Overloaded
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.admin_pb2 import TierStatus
@@ -39,7 +40,7 @@ class Leader:
         self.driver.held, self.engine, self.level, self.time = True, self.driver.engine, BLOB_TIER_LEVEL, 100.0
         feed(self.engine, *upload(DATA), *commit(10, with_blob(1, DATA)), tier_command(begin="store"))
         feed(self.engine, mark(10, data=DATA))
-        reads = Mock(read=lambda find, request, respond, _: respond(find(self.engine, request)))
+        reads = ReadScheduler(self.engine, Mock())
         self.handlers = tier.TierHandlers(
             self.driver, reads, self.store, lambda: self.level, lambda: self.time, lambda: False, self.full_peers
         )

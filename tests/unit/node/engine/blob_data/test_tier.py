@@ -17,7 +17,7 @@ from raftstorage.proto.tier import DEFAULT_FOLDER, MAX_MARKED_BLOBS, BlobKey
 from tests.support.engines import MemoryEngine, RocksEngine, StoreEngine
 from tests.unit.node.engine.blob_commands import DATA, commit, upload, with_blob
 from tests.unit.node.engine.blob_model import crc
-from tests.unit.node.engine.commands import change, feed, p64
+from tests.unit.node.engine.commands import change, feed, finish, p64
 from tests.unit.node.engine.tier_commands import mark, tier_command
 
 OTHER_TOKEN = b"O" * 16
@@ -124,8 +124,10 @@ def test_a_blob_that_an_undo_shares_keeps_its_row_until_the_last_pack(
     undo = [*commit(20, change(1, base=10)), *commit(30, with_blob(1, base=20, same_as=10))]
     feed(prepare(engine), *([*undo, mark(10, 30)] if is_undo_first else [mark(10), *undo]), pack(30))
     remove_packed(engine)
-    assert load(engine, 30) == KEY and [each.serial for each in engine.tier.list_blobs(None, 9)] == [p64(10)]
-    assert engine.tier.list_blobs(KEY, 9) == []
+    assert load(engine, 30) == KEY and [each.serial for each in finish(engine.tier.list_blobs(None, 9))] == [
+        p64(10)
+    ]
+    assert finish(engine.tier.list_blobs(KEY, 9)) == []
     feed(engine, *commit(40, change(1, base=30)), pack(40))
     remove_packed(engine)
     assert not engine.tier.uses_object(KEY) and (engine.tier.blobs, engine.tier.total_bytes) == (0, 0)

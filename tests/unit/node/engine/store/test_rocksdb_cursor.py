@@ -34,7 +34,7 @@ def test_a_lookup_does_not_step_through_a_long_history(tmp_path, stride):
                 bounds = [p64(oid) + p64(tid) for oid in range(0, len(REVISIONS) + 1, stride)]
                 for key in bounds:
                     spy.reset_mock()
-                    assert store.find_neighbors("records", key, 8) == model.find_neighbors("records", key, 8)
+                    assert store.find_neighbors("records", key) == model.find_neighbors("records", key)
                     assert spy.step.call_count <= 2 * MAX_ITERATOR_STEPS + 1
                 spy.reset_mock()
                 assert store.floor_items("records", bounds) == model.floor_items("records", bounds)

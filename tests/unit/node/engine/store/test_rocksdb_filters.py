@@ -81,15 +81,11 @@ def assert_alike(store: RocksStore, model: MemoryStore, chance: random.Random) -
     for tid in range(TIDS + 2):
         for order in (oids, chance.sample(oids, len(oids))):  # Exercise both stepping and seeking.
             for key in (p64(oid) + p64(tid) for oid in order):
-                assert store.find_neighbors("records", key, 8) == model.find_neighbors("records", key, 8), (
-                    key.hex()
-                )
+                assert store.find_neighbors("records", key) == model.find_neighbors("records", key), key.hex()
     keys = [p64(oid) + p64(chance.randrange(TIDS)) for oid in oids]
     assert store.floor_keys("records", keys) == model.floor_keys("records", keys)
     assert store.floor_items("records", keys) == model.floor_items("records", keys)
     assert list(store.get_many("records", keys)) == model.get_many("records", keys)
-    for key in keys:
-        assert store.find_neighbors("records", key) == model.find_neighbors("records", key)
     for key in keys[::50]:
         assert list(store.scan("records", key)) == list(model.scan("records", key))
         assert list(store.scan_back("records", key)) == list(model.scan_back("records", key))
@@ -121,7 +117,7 @@ def test_old_and_new_releases_read_tables_with_and_without_prefixes_alike(opened
         assert earlier.get(b"\1" + key) == value
     for key in (p64(oid) + p64(TIDS) for oid in range(OBJECTS)):
         pairs.seek_for_prev(b"\1" + key)
-        assert (pairs.key()[1:] if pairs.valid() else None) == model.floor_key("records", key)
+        assert (pairs.key()[1:] if pairs.valid() else None) == next(model.scan_back("records", key), [None])[0]
     del pairs
     earlier.close()
 
@@ -132,13 +128,17 @@ def test_lookup_skips_tables_without_the_object(opened: Open) -> None:
         store.write([("records", p64(oid) + p64(1), bytes(200)) for oid in range(table, OBJECTS, 4)])
         store.flush()
 
-    def cached_by(within: int, oids: range) -> int:
+    def cached_by(find: Callable[[str, bytes], Any], oids: range) -> int:
         before = int(store._db.property_int_value("rocksdb.block-cache-usage") or 0)
         for oid in oids:
-            assert store.find_neighbors("records", p64(oid) + p64(1), within)[0] == (p64(oid) + p64(1), bytes(200))
+            assert next(iter(find("records", p64(oid) + p64(1)))) == (p64(oid) + p64(1), bytes(200))
         return int(store._db.property_int_value("rocksdb.block-cache-usage") or 0) - before
 
-    assert 0 < 3 * cached_by(8, range(20, 300, 20)) < cached_by(0, range(320, 600, 20))
+    assert (
+        0
+        < 3 * cached_by(store.find_neighbors, range(20, 300, 20))
+        < cached_by(store.scan_back, range(320, 600, 20))
+    )
     store.close()
 
 
@@ -151,7 +151,7 @@ def test_a_long_scan_does_not_fill_the_cache(tmp_path: Path, monkeypatch: pytest
     def cached_by(oids: range) -> int:
         before = int(store._db.property_int_value("rocksdb.block-cache-usage") or 0)
         for oid in oids:
-            assert store.find_neighbors("records", p64(oid) + p64(1), 8)[0] == (p64(oid) + p64(1), bytes(500))
+            assert store.find_neighbors("records", p64(oid) + p64(1))[0] == (p64(oid) + p64(1), bytes(500))
         return int(store._db.property_int_value("rocksdb.block-cache-usage") or 0) - before
 
     assert cached_by(range(2000)) < 200 * 500
