@@ -1,0 +1,171 @@
+"""The events of the campaign, and their measurement."""
+
+from __future__ import annotations
+
+import multiprocessing
+import re
+import threading
+import time
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing, contextmanager
+from dataclasses import dataclass, field
+
+import ZODB
+from BTrees.IOBTree import IOBTree
+from persistent.list import PersistentList
+from raftstorage.client import ClientStorage
+from raftstorage.client.routing.payload import RECORDS_PER_PART
+from raftstorage.ops.local import LocalCluster
+
+from tests.bench.harness import cpu_seconds
+from tests.e2e.membership import wait_for_role
+from tests.support.polling import wait_for
+
+TIMEOUT_SECONDS = 3600
+COMMIT_INTERVAL_SECONDS = 0.2
+RECLAIMED = "reclaimed the disk space"
+
+
+@dataclass
+class Result:
+    """What happened during an event. `cpu_seconds` covers the nodes that ran throughout."""
+
+    seconds: float = 0.0
+    cpu_seconds: float = 0.0
+    elections: int = 0
+    commit_seconds: list[float] = field(default_factory=list)
+    longest_stall: str = ""
+
+    def __str__(self) -> str:
+        return (
+            f"{self.seconds:.1f} s, {self.cpu_seconds:.1f} CPU s, {self.elections} elections, slowest of "
+            f"{len(self.commit_seconds)} small commits {max(self.commit_seconds):.3f} s; {self.longest_stall}"
+        )
+
+
+def open_database(addresses: str) -> closing[ZODB.DB]:
+    return closing(ZODB.DB(ClientStorage(addresses)))
+
+
+def read_logs(cluster: LocalCluster) -> list[str]:
+    return [cluster.log_path(i).read_text() for i in cluster.members]
+
+
+def read_term(cluster: LocalCluster) -> int:
+    return cluster.status(cluster.wait_ready(), timeout=30).term
+
+
+def read_cpu_seconds(cluster: LocalCluster) -> dict[int, float]:
+    return {cluster.pid(i): cpu_seconds(cluster.pid(i)) for i in cluster.members if cluster.is_running(i)}
+
+
+@contextmanager
+def measure(cluster: LocalCluster) -> Iterator[Result]:
+    """Make small commits during the block, and complete the result afterwards."""
+    result, done = Result(), threading.Event()
+
+    def commit_until_done(db: ZODB.DB) -> None:
+        while not (result.commit_seconds and done.wait(COMMIT_INTERVAL_SECONDS)):
+            began = time.monotonic()
+            with db.transaction() as connection:
+                connection.root()["counter"][:] = [began]
+            result.commit_seconds.append(time.monotonic() - began)
+
+    with open_database(cluster.addresses) as db, ThreadPoolExecutor(1) as pool:
+        term, cpu, logs, began = (
+            read_term(cluster),
+            read_cpu_seconds(cluster),
+            read_logs(cluster),
+            time.monotonic(),
+        )
+        commits = pool.submit(commit_until_done, db)
+        try:
+            yield result
+        finally:
+            done.set()
+        commits.result()
+    result.seconds, result.elections = time.monotonic() - began, read_term(cluster) - term
+    result.cpu_seconds = sum(used - cpu.get(pid, used) for pid, used in read_cpu_seconds(cluster).items())
+    text = "".join(new[len(old) :] for old, new in zip(logs, read_logs(cluster), strict=True))
+    stalls = [(int(found[1]), found[0]) for found in re.finditer(r"stalled for (\d+) ms.*", text)]
+    result.longest_stall = max(stalls, default=(0, "no stall was logged"))[1]
+
+
+def pack(cluster: LocalCluster, min_records: int) -> Result:
+    """Pack, wait until every node has reclaimed the space, and check that at least `min_records` were removed."""
+    before, states = read_logs(cluster), []
+
+    def is_reclaimed() -> bool:
+        return all(RECLAIMED in new[len(old) :] for old, new in zip(before, read_logs(cluster), strict=True))
+
+    with closing(ClientStorage(cluster.addresses)) as storage, measure(cluster) as result:
+        storage.pack(gc=True, progress=states.append)
+        wait_for(is_reclaimed, "the space to be reclaimed", TIMEOUT_SECONDS, interval=0.2)
+    assert min_records <= states[-1].removed_records and not states[-1].problem, states[-1]
+    return result
+
+
+def remove_old_blobs(cluster: LocalCluster, count: int) -> Result:
+    with open_database(cluster.addresses) as db, db.transaction() as connection:
+        del connection.root()["old blobs"]
+    return pack(cluster, count)
+
+
+def replace_follower(cluster: LocalCluster) -> Result:
+    follower = (cluster.wait_ready() + 1) % len(cluster)
+    with measure(cluster) as result:
+        cluster.kill(follower)
+        cluster.lose_disk(follower)
+        cluster.start(follower)
+        wait_for_role(cluster, follower, "voter", TIMEOUT_SECONDS)
+    return result
+
+
+def add_objects(db: ZODB.DB, name: str, count: int) -> None:
+    with db.transaction() as connection:
+        connection.root()[name].update({key: PersistentList(["x" * 150]) for key in range(count)})
+
+
+def make_large_commit(addresses: str, count: int, voting: threading.Event) -> None:
+    class Storage(ClientStorage):
+        def tpc_vote(self, transaction):
+            voting.set()
+            return super().tpc_vote(transaction)
+
+    with closing(ZODB.DB(Storage(addresses))) as db:
+        add_objects(db, "large", count)
+
+
+def interrupt_large_commit(cluster: LocalCluster, count: int) -> tuple[Result, float]:
+    """Kill the leader halfway through a commit of `count` new objects, which must succeed nevertheless.
+
+    Also returns the seconds from the election until another client has connected and added 200 objects.
+    """
+    with open_database(cluster.addresses) as db, db.transaction() as connection:
+        connection.root().update(large=IOBTree(), small=IOBTree())
+    context = multiprocessing.get_context("spawn")
+    voting = context.Event()
+    client = context.Process(target=make_large_commit, args=(cluster.addresses, count, voting), daemon=True)
+    with measure(cluster) as result:
+        client.start()
+        wait_for(lambda: voting.is_set() or not client.is_alive(), "the vote", TIMEOUT_SECONDS)
+        leader = cluster.wait_ready()
+        before = status = cluster.status(leader)
+        while status.applied_index < before.applied_index + count // RECORDS_PER_PART // 2:
+            time.sleep(0.005)
+            status = cluster.status(leader, timeout=30)
+            assert client.is_alive() and status.objects < before.objects + count, "the commit ended too early"
+            if status.last_tid != before.last_tid:  # Count only fragments, which do not change the tid.
+                before = status
+        cluster.kill(leader)
+        status = cluster.status(cluster.wait_ready())
+        assert status.objects < before.objects + count, "the commit was not interrupted"
+        began = time.monotonic()
+        with open_database(cluster.addresses) as db:  # A new client's oids follow those of the deleted records.
+            add_objects(db, "small", 200)
+            seconds = time.monotonic() - began
+        client.join(TIMEOUT_SECONDS)
+    with open_database(cluster.addresses) as db, db.transaction() as connection:
+        assert client.exitcode == 0 and len(connection.root()["large"]) == count, "the large commit failed"
+    return result, seconds
