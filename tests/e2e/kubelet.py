@@ -38,13 +38,16 @@ class ScheduledPod:
 
 
 class Kubelet(Pods):
-    """A minimal kubelet. `network` must have more namespaces than pods run at one time."""
+    """A minimal kubelet. `network` must have more namespaces than pods run at one time.
 
-    def __init__(self, directory: Path, network: Namespaces) -> None:
+    Kubelets that share a network each use only the namespaces numbered in their `slots`.
+    """
+
+    def __init__(self, directory: Path, network: Namespaces, slots: Sequence[int] = ()) -> None:
         super().__init__(directory)
         self._network = network
         self._machine = Machine(directory, self.certificates.path)
-        self._free = deque(range(len(network)))
+        self._free = deque(slots or range(len(network)))
         self._scheduled: dict[str, ScheduledPod] = {}
         self._manifests: Manifests = {}
 
@@ -163,6 +166,8 @@ class Kubelet(Pods):
             ]
             endpoints.append({"metadata": about, "subsets": [{"addresses": addresses}]})
         found = names(services, endpoints)
+        # A pod's search path resolves the short name of a service.
+        found |= {name.partition(".")[0]: hosts for name, hosts in found.items() if name.split(".")[2] == "svc"}
         lines = ["127.0.0.1 localhost", *(f"{host} {name}" for name, hosts in found.items() for host in hosts)]
         with self._machine.hosts.open("r+") as file:  # rewrite in place, because the file is bind-mounted
             file.write("\n".join([*lines, ""]))

@@ -53,8 +53,8 @@ class Sites(ExitStack):
         replicator.begin()
         return replicator
 
-    def promote(self, *options):
-        output = run("promote", "--cluster", self.south, "--all", "--force", "--gone", "--json", *options)
+    def promote(self):
+        output = run("promote", "--cluster", self.south, "--all", "--force", "--gone", "--json")
         return json.JSONDecoder().raw_decode(output)[0], output
 
     def take_advice(self, output, name):
@@ -129,6 +129,7 @@ def test_a_source_that_cannot_be_read_is_reported_as_unchecked(sites, source, tm
     sites.fill(from_backup=source == "backup")
     sites.backup.rename(tmp_path / "moved")
     sites.primary.kill(0)
+    run("backup", "list", sites.backup, status=1)  # the manual's steps stop here
     result, output = sites.promote()
     assert (list(result["databases"]), result["source_checked"]) == (["1"], False)
     assert "could not check whether a database is missing" in output

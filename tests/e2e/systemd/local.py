@@ -7,6 +7,7 @@ import re
 import shutil
 import subprocess
 import sys
+from collections.abc import Sequence
 from pathlib import Path
 
 import ZODB
@@ -29,9 +30,9 @@ class LocalMachines(Machines):
 
     timeout_seconds, poll_seconds, timing_options = 300.0, 0.5, "election-ticks = 40\n"
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, nodes: Sequence[int] = NODES) -> None:
         super().__init__(directory)
-        self._ports = free_ports(2 * len(NODES))
+        self._nodes, self._ports = nodes, free_ports(2 * len(nodes))
         (exec_start,) = re.findall(r"(?m)^ExecStart=(.*)", (ROOT / UNIT).read_text())
         self._variables = {
             "MACHINES": str(directory),
@@ -42,12 +43,12 @@ class LocalMachines(Machines):
         }
         for name in ("shared", "site"):
             (directory / name).mkdir()
-        for number in NODES:
+        for number in nodes:
             self._install(number)
             self.callback(self._kill, number)
 
     def call(self, commands: str) -> tuple[int, str]:
-        for number, port in zip(NODES, self._ports, strict=False):
+        for number, port in zip(self._nodes, self._ports, strict=False):
             commands = commands.replace(f"node-{number}:7441", f"localhost:{port}")
         commands = commands.replace("/mnt/raftstorage", f"{self.directory}/shared")
         done = subprocess.run(

@@ -38,7 +38,7 @@ systemctl() {
     {
         flock 9
         setsid $(localize "${EXEC_START//%i/$id}") --dir "$HOME/var/lib/raftstorage/node" \
-            --listen "127.0.0.1:${ports[id - 1]}" --metrics "127.0.0.1:${ports[id + 2]}" </dev/null >>"../$HOST.log" 2>&1 &
+            --listen "127.0.0.1:${ports[id - 1]}" --metrics "127.0.0.1:${ports[-id]}" </dev/null >>"../$HOST.log" 2>&1 &
         echo $! >pid
     } 9>lock
 }

@@ -1,0 +1,1 @@
+"""Runs the steps of "Recover a large site quickly" as the manual prints them."""
