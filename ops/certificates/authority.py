@@ -16,10 +16,11 @@ from __future__ import annotations
 import datetime
 import fcntl
 import os
+import re
 import secrets
 import shutil
 from collections.abc import Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -33,6 +34,8 @@ from raftstorage.proto.util.files import make_directory_durably, open_durably, s
 _CURRENT = "..data"
 _VERSION = "..version-"
 _LINK = "..link-"
+#: The temporary directories among the CAs.
+_LEFTOVER = re.compile(r"\.(new|gone)-[0-9a-f]{12}")
 
 #: The subdirectory that holds the CAs, and the names of each CA's files.
 _AUTHORITY, _CERTIFICATE, _KEY = "authority", "ca.crt", "ca.key"
@@ -72,6 +75,20 @@ def write_tls_directory(directory: Path, files: Mapping[str, bytes]) -> None:
             shutil.rmtree(each, ignore_errors=True)
     for each in directory.glob(f"{_LINK}*"):  # left behind by a crash
         each.unlink()
+
+
+def _remove_tls_files(directory: Path) -> None:
+    """Delete what `write_tls_directory` has written, and then the directory if nothing else is in it."""
+    (directory / CERTIFICATE_FILE).unlink()  # without this file, the directory no longer counts as issued
+    for each in directory.iterdir():
+        if each.name in (_CURRENT, KEY_FILE, CA_FILE, CRL_FILE) or each.name.startswith(_LINK):
+            if each.is_symlink() and str(each.readlink()).startswith((_CURRENT, _VERSION)):
+                each.unlink()
+        elif each.name.startswith(_VERSION):
+            shutil.rmtree(each)
+    sync_directory(directory)
+    with suppress(OSError):
+        directory.rmdir()
 
 
 def create_directory(parent: Path, files: Mapping[str, bytes], prefix: str) -> Path:
@@ -239,7 +256,7 @@ class Authority:
             self._reconcile()
 
     def revoke(self, name: str) -> int:
-        """Revoke the current and earlier certificates called `name`, and delete their TLS directory.
+        """Revoke the current and earlier certificates called `name`, and delete their files.
 
         Returns the number of revoked certificates.
 
@@ -268,7 +285,7 @@ class Authority:
                 before = crl.read_bytes() if crl.exists() else b""
                 self._replace_file(crl, x509.build_crl(self._signer(number), before, certificates, self.now()))
             self._history_file(name).unlink(missing_ok=True)
-            (self.path / name).rename(self.path / _AUTHORITY / f".gone-{secrets.token_hex(6)}")
+            _remove_tls_files(self.path / name)
             sync_directory(self.path)
             self._reconcile()
         return sum(map(len, by_authority.values()))
@@ -328,8 +345,9 @@ class Authority:
 
     def _reconcile(self) -> None:
         """Update every TLS directory with the current CAs and revocation lists, and delete crash leftovers."""
-        for leftover in (self.path / _AUTHORITY).glob(".*-*"):
-            shutil.rmtree(leftover)
+        for leftover in (self.path / _AUTHORITY).iterdir():
+            if _LEFTOVER.fullmatch(leftover.name):
+                shutil.rmtree(leftover)
         trusted = self._ca_bundle(), self._crl_bundle()
         for name in self.issued():
             subdirectory = self.path / name

@@ -288,7 +288,8 @@ def withdraw(
     """Retire an old CA, or revoke a certificate.
 
     With a number, stop trusting that CA and delete its key; renew all its certificates first. With a name, revoke
-    that certificate and the certificates that it has replaced, for example because a key has leaked.
+    that certificate and the certificates that it has replaced, for example because a key has leaked. This deletes
+    the files that `certs issue` wrote for that name.
     """
     ca = _open_authority(directory)
     is_certificate = number in ca.issued()

@@ -295,3 +295,19 @@ def test_a_certificate_of_another_authority_is_not_deleted_by_a_revocation(tmp_p
     with pytest.raises(CommandError, match="its CA is not in"):
         home.revoke("writer")
     assert (moved / "tls.key").exists()
+
+
+@pytest.mark.parametrize("is_linked", [False, True])
+def test_a_revocation_deletes_only_the_issued_files(home: Authority, tmp_path: Path, is_linked: bool) -> None:
+    shop = home.path / "shop"
+    if is_linked:
+        (tmp_path / "deployed").mkdir()
+        shop.symlink_to(tmp_path / "deployed")
+    for name in ("other", "shop", "shop"):
+        home.issue(name, roles=["writer"])
+    (shop / "app.py").touch()
+    home.revoke("shop")
+    assert list(shop.iterdir()) == [shop / "app.py"]
+    assert (home.path / "other" / "ca.crl").exists()
+    home.revoke("other")
+    assert not (home.path / "other").exists()
