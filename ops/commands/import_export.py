@@ -134,7 +134,7 @@ def export(
 ) -> None:
     """Export the database to a Data.fs or another storage, or update an earlier export with new transactions."""
     require_zodb("raftstorage export")
-    from raftstorage.ops.transfer.copy import copy
+    from raftstorage.ops.transfer.copy import copy, require_transactions
     from raftstorage.ops.transfer.datafs_writer import open_target
     from raftstorage.ops.transfer.endpoints import ClusterEndpoint
 
@@ -143,14 +143,13 @@ def export(
         parse_point_in_time(since)  # validate the time before connecting
     if since and current:
         raise ValueError("--since and --current cannot be used together")
-    with (
-        ClusterEndpoint(from_, wait_timeout, read_only=True, without_majority=without_majority) as cluster,
-        open_target(target, blob_dir, wait_timeout) as endpoint,
-    ):
+    with ClusterEndpoint(from_, wait_timeout, read_only=True, without_majority=without_majority) as cluster:
         first = resolve_point(cluster.storage, since, accepts_now=False) if since else Z64
-        outcome = copy(
-            cluster, endpoint, current_only=current, verify=verify, same_database=same_database, since=first
-        )
+        require_transactions(cluster, cluster.complete_tid(), first)  # opening the target may erase it
+        with open_target(target, blob_dir, wait_timeout) as endpoint:
+            outcome = copy(
+                cluster, endpoint, current_only=current, verify=verify, same_database=same_database, since=first
+            )
     _print_result(outcome, "exported", as_json)
 
 

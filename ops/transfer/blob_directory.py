@@ -4,20 +4,22 @@ from __future__ import annotations
 
 import hashlib
 import os
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Iterator
 from functools import lru_cache
 from pathlib import Path
 from typing import BinaryIO
 
 from raftstorage.client.blobs.layout import BUSHY, LAWN, detect_layout
 from raftstorage.ops.output.errors import CommandError
-from raftstorage.proto.util.files import make_directory_durably, open_durably, sync_directory
+from raftstorage.proto.util.files import make_directory_durably, open_durably, sync_directory, sync_name
 from ZODB.blob import BLOB_SUFFIX, LAYOUT_MARKER, FilesystemHelper
 from ZODB.POSException import POSKeyError
 
-#: Identifies the storage whose first export writes to the blob directory.
+#: Identifies the storage for which an export is about to write or delete blobs, until it has committed a blob.
+#: Further lines have the names of the blob files that the directory already had.
 CLAIM_FILE = ".raftstorage-export"
+#: The name prefix of the temporary files in which blobs are staged for a target.
+COPY_PREFIX = "raftstorage-copy-"
 #: The number of directory listings that are kept. A listing covers 256 oids, and takes about 200 bytes.
 MAX_CACHED_LISTINGS = 1 << 16
 _ALL_OIDS = (1 << 256) - 1
@@ -77,30 +79,39 @@ def require_datafs_layout(blob_dir: Path) -> str:
     return layout
 
 
-def require_empty(blob_dir: Path, storage_name: str, *, suffix: str = "") -> None:
-    """Raise CommandError if the blob directory for a new storage has a file whose name ends with `suffix`."""
-    files = (Path(parent, name) for parent, _, names in os.walk(blob_dir) for name in names)
-    own = blob_dir / LAYOUT_MARKER, blob_dir / CLAIM_FILE
-    if found := next((each for each in files if each.name.endswith(suffix) and each not in own), None):
+def require_unused(blob_dir: Path, storage_name: str) -> None:
+    """Raise CommandError if the directory for an empty storage has blobs that may be another storage's.
+
+    Two storages cannot share a directory, because their aborts and packs delete each other's blobs.
+    """
+    if (found := next(_walk_blobs(blob_dir), None)) and not _is_claimed_by(blob_dir, storage_name):
         raise CommandError(
             f"cannot use the blob directory {blob_dir} for {storage_name}: that directory already has files that "
-            f"could be lost, such as {found}. Check both paths, and give a new storage a new blob directory",
+            f"could be lost, such as {Path(*found)}. Check both paths, and give a new storage a new blob "
+            "directory",
             2,
         )
 
 
-def is_claimed_by(blob_dir: Path, storage_name: str) -> bool:
-    """Return whether an unfinished first export to this storage has written the directory's blobs."""
-    claim = blob_dir / CLAIM_FILE
-    if not claim.exists() or claim.read_bytes() != _hash_name(storage_name):
+def _is_claimed_by(blob_dir: Path, storage_name: str) -> bool:
+    """Return whether an unfinished export to this storage accounts for the directory's blobs."""
+    try:
+        owner, *known = (blob_dir / CLAIM_FILE).read_bytes().split(b"\n")
+    except FileNotFoundError:
         return False
-    # A blob is named after its tid. Several tids show that a program that ignores claims has committed since.
-    return len(list_blob_names(blob_dir)) <= 1
+    # A blob is named after its tid. Several new tids show that a program that ignores claims has committed since.
+    return owner == _hash_name(storage_name) and len(_list_blob_names(blob_dir).difference(known)) <= 1
 
 
-def list_blob_names(blob_dir: Path) -> set[str]:
-    """Return the distinct names of the blob files, one for each transaction that has stored blobs."""
-    return {name for _, _, names in os.walk(blob_dir) for name in names if name.endswith(BLOB_SUFFIX)}
+def _walk_blobs(blob_dir: Path) -> Iterator[tuple[str, str]]:
+    """Yield the directory and the name of each blob file."""
+    return (
+        (parent, name) for parent, _, names in os.walk(blob_dir) for name in names if name.endswith(BLOB_SUFFIX)
+    )
+
+
+def _list_blob_names(blob_dir: Path) -> set[bytes]:
+    return {os.fsencode(name) for _, name in _walk_blobs(blob_dir)}
 
 
 def _hash_name(storage_name: str) -> bytes:
@@ -109,28 +120,20 @@ def _hash_name(storage_name: str) -> bytes:
     return hashlib.sha256(os.fsencode(location)).hexdigest().encode()
 
 
-@contextmanager
-def claim_blob_directory(
-    blob_dir: Path, storage_name: str, is_empty: Callable[[], bool], *, was_erased: bool
-) -> Iterator[None]:
-    """Claim a storage's blob directory for one export. Raises CommandError if the blobs may be another storage's.
+def write_claim(blob_dir: Path, storage_name: str) -> None:
+    """Record that the storage may use the directory as it is, so that an interrupted export can be repeated."""
+    temporary = blob_dir / f"{CLAIM_FILE}.tmp"
+    temporary.unlink(missing_ok=True)  # never write through a link
+    with open_durably(temporary, "xb") as file:
+        file.write(b"\n".join([_hash_name(storage_name), *_list_blob_names(blob_dir)]))
+    temporary.replace(blob_dir / CLAIM_FILE)
+    sync_name(blob_dir / CLAIM_FILE)
 
-    Two storages cannot share a directory, because their aborts and packs delete each other's blobs. An empty
-    storage therefore needs a directory without blobs, unless the setting `create` has just erased its data.
-    An export that fails in its first transaction can leave blobs too, so the claim stays for the next attempt.
-    """
-    claim = blob_dir / CLAIM_FILE
-    if is_empty() and not is_claimed_by(blob_dir, storage_name):
-        if not was_erased:
-            require_empty(blob_dir, storage_name, suffix=BLOB_SUFFIX)
-        claim.unlink(missing_ok=True)  # never write through a link
-        with open_durably(claim, "xb") as file:
-            file.write(_hash_name(storage_name))
-    try:
-        yield
-    finally:
-        if claim.exists() and not is_empty():
-            release_claim(blob_dir)
+
+def remove_staged_blobs(blob_dir: Path) -> None:
+    """Delete the temporary files of a killed export. The caller must hold the lock of the Data.fs."""
+    for each in blob_dir.glob(f"tmp/{COPY_PREFIX}*"):
+        each.unlink()
 
 
 def release_claim(blob_dir: Path) -> None:

@@ -29,6 +29,7 @@ from raftstorage.proto.util.text import format_count
 
 from .compare import Counts, DatabasesDiffer, Side, compare
 from .datafs_reader import Corruption
+from .early_end import read_to_end
 from .endpoints import (
     BackupEndpoint,
     ClusterEndpoint,
@@ -139,7 +140,7 @@ def copy(
 
     Raises:
         CommandError: The target is not an earlier state of the source (exit code 2; nothing was written), a
-            transaction was rejected, or the comparison found a difference.
+            transaction was rejected, the source ended early, or the comparison found a difference.
     """
     outcome = CopyResult(resumed_after=target.last_tid(), last=source.complete_tid())
     for endpoint in (source, target):
@@ -148,8 +149,7 @@ def copy(
                 f"{endpoint.name} keeps no history: it has only the latest revision of each object, and no "
                 "transaction users or descriptions"
             )
-    if outcome.last == Z64:
-        raise CommandError(f"{source.name} is empty")
+    require_transactions(source, outcome.last, since)
     if outcome.resumed_after > outcome.last:
         raise CommandError(
             f"{target.name} has transactions up to {outcome.resumed_after.hex()}, but {source.name} only up to "
@@ -157,8 +157,6 @@ def copy(
             "written",
             2,
         )
-    if since > outcome.last:
-        raise CommandError(f"{source.name} has no transaction at or after {since.hex()}. Nothing was written", 2)
     if Z64 < outcome.resumed_after < since and next(
         source.transactions(next_tid(outcome.resumed_after), previous_tid(since)), None
     ):
@@ -225,6 +223,14 @@ def copy(
         )
     _save_receipt(target if cluster is source else source, position, copied_at, outcome)
     return outcome
+
+
+def require_transactions(source: Endpoint, last: bytes, since: bytes) -> None:
+    """Raise CommandError if the source, whose latest tid is `last`, has nothing to copy from `since` on."""
+    if last == Z64:
+        raise CommandError(f"{source.name} is empty")
+    if since > last:
+        raise CommandError(f"{source.name} has no transaction at or after {since.hex()}. Nothing was written", 2)
 
 
 def _report_earlier_problems(
@@ -294,7 +300,8 @@ def _value_errors_as_failures() -> Iterator[None]:
 
 def _read_transactions(endpoint: Endpoint, start: bytes, stop: bytes, current_only: bool) -> Iterator[Any]:
     """Read transactions with their small blobs, unless only the blobs of current revisions are needed."""
-    return endpoint.transactions(start, stop) if current_only else endpoint.transactions_with_blobs(start, stop)
+    read = endpoint.transactions if current_only else endpoint.transactions_with_blobs
+    return read_to_end(endpoint, read(start, stop), start, stop)
 
 
 def _copy_transactions(
@@ -313,7 +320,7 @@ def _copy_transactions(
 
 def _scan_current_revisions(endpoint: Endpoint, last: bytes) -> CurrentRevisions:
     with track_bytes("finding current revisions", endpoint.size()) as advance:
-        return CurrentRevisions(endpoint.scan(advance, Z64, last))
+        return CurrentRevisions(read_to_end(endpoint, endpoint.scan(advance, Z64, last), Z64, last))
 
 
 class _CheckedTransactions:

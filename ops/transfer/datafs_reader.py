@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import os
 import re
+import shlex
 import struct
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -139,8 +140,9 @@ class DataFile(FileStorageFormatter):  # type: ignore[misc]
             if begin == _PYTHON_2_MAGIC:
                 raise CommandError(
                     f"{path} was written by Python 2, and Python 3 misreads its strings: convert it "
-                    "first with `zodbupdate --pack --convert-py3 --file`, with the application's "
-                    "packages installed",
+                    "first, with the application's packages installed: `zodbupdate --pack --convert-py3 "
+                    f"--encoding utf8 --encoding-fallback latin1 --file {shlex.quote(str(path))}`. Keep a copy, "
+                    "and return to it if that command fails: the file then only seems to be converted",
                     2,
                 )
             raise NotADataFile(f"{path} is not a Data.fs")

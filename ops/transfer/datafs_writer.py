@@ -14,9 +14,10 @@ from raftstorage.proto.util.files import sync_directory, sync_file
 from zc.lockfile import LockError, LockFile
 from ZODB.FileStorage import FileStorage, packed_version
 
-from .blob_directory import prepare_blob_directory
+from .blob_directory import prepare_blob_directory, remove_staged_blobs
 from .datafs_reader import DataFile, Progress, ignore_progress
-from .endpoints import COPY_PREFIX, Target, is_data_file, open_other_target
+from .endpoints import Target, is_data_file, open_other_target
+from .filestorage import has_data, lock_error, require_intact
 from .receipt import ReceiptFile
 
 
@@ -37,14 +38,19 @@ def open_datafs_target(path: Path, blob_dir: Path | None) -> Iterator[Target]:
     """
     if not path.absolute().parent.is_dir():
         raise CommandError(f"no such directory: {path.absolute().parent}", 2)
-    if path.exists():
+    if path.exists() and not _is_placeholder(path):
         _prepare_existing(path)
-        _require_intact(path)
+        require_intact(path)
         with _open(path, blob_dir) as target:
             yield target
         return
     with _lock_new_file(path), _open_new_file(path, blob_dir) as target:
         yield target
+
+
+def _is_placeholder(path: Path) -> bool:
+    """Return whether `path` is the empty file that an export leaves if it is killed in `publish`."""
+    return path.is_file() and path.lstat().st_size == 0 and has_data(Path(f"{path}.part"))
 
 
 @contextmanager
@@ -58,18 +64,12 @@ def _lock_new_file(path: Path) -> Iterator[None]:
     try:
         lock = LockFile(str(lock_path))
     except LockError as error:
-        raise _lock_error(path, error) from None
+        raise lock_error(path, error) from None
     try:
         yield
     finally:
         lock.close()
         lock_path.unlink(missing_ok=True)
-
-
-def _lock_error(path: Path, error: LockError) -> CommandError:
-    if isinstance(reason := error.__context__, BlockingIOError):
-        return CommandError(f"{path} is in use by another process", 1)
-    return CommandError(f"{path} cannot be locked: {reason}", 1)
 
 
 @contextmanager
@@ -78,6 +78,8 @@ def _open_new_file(path: Path, blob_dir: Path | None) -> Iterator[Target]:
     written = False
     if partial.exists():
         _prepare_existing(partial)
+        if _is_placeholder(path):
+            path.unlink()
         _truncate_unfinished(partial)
     try:
         if not partial.exists():  # if FileStorage created the file, it would replace the blob directory
@@ -102,14 +104,6 @@ def _prepare_existing(path: Path) -> None:
     if path.stat().st_size == 0:
         with path.open("r+b") as file:  # never truncates, because the file is not locked yet
             file.write(packed_version)
-
-
-def _require_intact(path: Path) -> None:
-    with DataFile(path) as file, track_bytes("checking the file", file.size) as advance:
-        file.scan_headers(advance)
-        damage = [each for each in file.corruptions if not each.harmless]
-    if damage:
-        raise CommandError(f"{path} is corrupt {damage[0]}. It was not modified", 2)
 
 
 class _FileTarget(Target):
@@ -140,12 +134,10 @@ def _open(path: Path, blob_dir: Path | None) -> Target:
         with track_bytes("loading the file's index", None):
             storage = FileStorage(str(path), blob_dir=None if blob_dir is None else str(blob_dir))
     except LockError as error:
-        raise _lock_error(path, error) from None
+        raise lock_error(path, error) from None
     target = _FileTarget(path, storage)
     if blob_dir is not None:
-        for left in Path(storage.temporaryDirectory()).glob(COPY_PREFIX + "*"):
-            # A killed export left this file. No other export is running, because this process holds the lock.
-            left.unlink()
+        remove_staged_blobs(blob_dir)
     return target
 
 

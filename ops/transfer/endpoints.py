@@ -54,18 +54,18 @@ from ZODB.interfaces import IBlobStorageRestoreable, IStorageIteration, IStorage
 from ZODB.POSException import POSKeyError, UndoError
 
 from .blob_directory import (
+    COPY_PREFIX,
     SourceBlobDirectory,
-    claim_blob_directory,
     prepare_blob_directory,
     release_claim,
     require_datafs_layout,
+    require_unused,
+    write_claim,
 )
 from .datafs_reader import Corruption, DataFile, NotADataFile, PackBound, Progress, ignore_progress
-from .locations import is_uri, open_storage
+from .filestorage import SourceFileStorage
+from .locations import Usage, is_uri, open_storage
 from .receipt import ReceiptFile
-
-#: The name prefix of the temporary files in which blobs are staged for a target.
-COPY_PREFIX = "raftstorage-copy-"
 
 #: Use a minimal object cache, because every record is read only once.
 CACHE_BYTES = 1 << 20
@@ -296,19 +296,20 @@ class BackupEndpoint(Endpoint):
 
 
 class Target(Endpoint):
-    """An endpoint to which transactions are written. `was_erased` is true if opening it has erased its data."""
+    """An endpoint to which transactions are written."""
 
-    def __init__(self, name: str, storage: Any, *, was_erased: bool = False) -> None:
+    def __init__(self, name: str, storage: Any) -> None:
         super().__init__(name, storage)
         with self._closing as stack:
             if not IStorageRestoreable.providedBy(storage):
                 raise CommandError(
                     f"cannot copy transactions to {name}: the storage does not support restore()", 2
                 )
-            if self._has_blob_directory() and IBlobStorageRestoreable.providedBy(storage):
+            if self._has_blob_directory() and IBlobStorageRestoreable.providedBy(storage) and self._is_empty():
                 *data_files, blob_dir = self.list_local_paths()
                 owner = str(data_files[0]) if data_files else name
-                stack.enter_context(claim_blob_directory(blob_dir, owner, self._is_empty, was_erased=was_erased))
+                require_unused(blob_dir, owner)
+                write_claim(blob_dir, owner)
             self._closing = stack.pop_all()
 
     def _is_empty(self) -> bool:
@@ -351,15 +352,21 @@ class Target(Endpoint):
         if isinstance(self.storage, ClientStorage):  # sends transactions ahead, and records gaps in the history
             self.storage.copyTransactionsFrom(_CopySource(transactions, source), progress=lambda *_: progress())
             return
+        has_blobs = False
         with self._sync_afterwards() as record_blob:
-            for index, transaction in enumerate(transactions):
+            for transaction in transactions:
                 with self._explain_full_disk():
                     blob_oids = self._store_transaction(transaction, source)
-                if index == 0 and self._has_blob_directory():  # a killed export must not leave its claim
-                    release_claim(self.list_local_paths()[-1])
+                if blob_oids and not has_blobs:  # a killed export must leave no claim on committed blobs
+                    has_blobs = True
+                    self._release_claim()
                 for oid in blob_oids:
                     record_blob(oid)
                 progress()
+
+    def _release_claim(self) -> None:
+        if self._has_blob_directory():
+            release_claim(self.list_local_paths()[-1])
 
     def sync_existing_files(self, *, may_be_interrupted: bool) -> None:
         """Sync the storage's local files and their names before a copy relies on them.
@@ -395,7 +402,8 @@ class Target(Endpoint):
         batch.flush()
 
     def end_copy(self) -> None:
-        """Record that the copy is complete, if the storage is a cluster."""
+        """Record that the copy is complete."""
+        self._release_claim()
         if isinstance(self.storage, ClientStorage):
             with zodb_errors():
                 end_copy(self.storage.cluster, self.last_tid())
@@ -530,7 +538,7 @@ def open_source(text: str, blob_dir: Path | None = None, wait_timeout: float | N
         with suppress(NotADataFile):
             return FileEndpoint(path, blob_dir)
     with ExitStack() as stack:
-        endpoint = stack.enter_context(Endpoint(text, open_storage(text, wait_timeout, _refuse_to_erase_source)))
+        endpoint = stack.enter_context(Endpoint(text, open_storage(text, wait_timeout, Usage())))
         if not (IStorageIteration.providedBy(endpoint.storage) or _demo_storage_layers(endpoint.storage)):
             raise CommandError(f"cannot copy from {text}: the storage has no iterator", 2)
         blob_settings = ""
@@ -547,12 +555,6 @@ def open_source(text: str, blob_dir: Path | None = None, wait_timeout: float | N
     return endpoint
 
 
-def _refuse_to_erase_source(path: Path) -> None:
-    raise CommandError(
-        f"cannot copy from {path}: its setting `create` would erase the file. Remove that setting", 2
-    )
-
-
 def open_other_target(text: str, blob_dir: Path | None = None, wait_timeout: float | None = None) -> Target | None:
     """Open the target that a URI or ZConfig file names. Returns None if `text` is the path of a Data.fs.
 
@@ -561,10 +563,9 @@ def open_other_target(text: str, blob_dir: Path | None = None, wait_timeout: flo
     path = Path(text)
     if not (is_uri(text) or (path.is_file() and not is_data_file(path))):
         return None
-    erased: list[Path] = []
-    storage = open_storage(text, wait_timeout, erased.append)
+    storage = open_storage(text, wait_timeout, Usage(is_target=True, blob_dir=blob_dir))
     if not _accepts_blob_dir(storage):
-        target = Target(text, storage, was_erased=bool(erased))
+        target = Target(text, storage)
         _decline_blob_dir(target, blob_dir)
         return target
     if blob_dir is not None:
@@ -573,7 +574,7 @@ def open_other_target(text: str, blob_dir: Path | None = None, wait_timeout: flo
             prepare_blob_directory(blob_dir)
             storage = BlobStorage(str(blob_dir), storage)
             stack.pop_all()
-    return Target(text, storage, was_erased=bool(erased))
+    return Target(text, storage)
 
 
 def _accepts_blob_dir(storage: Any) -> bool:
@@ -581,7 +582,7 @@ def _accepts_blob_dir(storage: Any) -> bool:
 
     The blob directory of a client is a cache, whose eviction would delete the files of a Data.fs.
     """
-    return type(storage) is FileStorage and not storage.blob_dir
+    return type(storage) in (FileStorage, SourceFileStorage) and not storage.blob_dir
 
 
 def _decline_blob_dir(endpoint: Endpoint, blob_dir: Path | None) -> None:

@@ -2,24 +2,23 @@
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Callable
-from contextlib import suppress
+from functools import partial
 from io import StringIO
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 from urllib.parse import parse_qsl
 
 from raftstorage.ops.output.errors import CommandError
 from raftstorage.proto.addresses import URI_SCHEMES
 from raftstorage.proto.util.extras import missing_extra_message
-from ZODB.blob import BLOB_SUFFIX
-from ZODB.FileStorage import packed_version
+from ZODB.blob import BlobStorage
+from ZODB.DemoStorage import DemoStorage
 from ZODB.POSException import POSKeyError
-from ZODB.utils import tid_repr
 
-from .blob_directory import is_claimed_by, list_blob_names, require_empty
-from .datafs_reader import DataFile, NotADataFile
+from .filestorage import SourceFileStorage, has_data, prepare_target
 
 _SCHEMA = """
 <schema>
@@ -28,41 +27,50 @@ _SCHEMA = """
   <multisection type="ZODB.database" attribute="databases" />
 </schema>
 """
+_DEMO_URI = re.compile(r"demo:\((?P<base>.*)\)/\((?P<changes>.*)\)(#.*)?")
 
 
-def open_storage(text: str, wait_timeout: float | None, before_erase: Callable[[Path], None]) -> Any:
-    """Open the storage that a URI or a ZConfig file names.
+class Usage(NamedTuple):
+    """How a storage is used. By default it is only read. The layers of a DemoStorage are never written."""
 
-    `before_erase` is called with the path of each Data.fs whose data the setting `create` is about to erase.
-    """
+    is_target: bool = False
+    #: The directory of a BlobStorage around the storage.
+    blob_dir: Path | None = None
+    #: The storage holds the changes of a DemoStorage, so its file need not exist yet.
+    may_be_missing: bool = False
+
+
+def open_storage(text: str, wait_timeout: float | None, usage: Usage) -> Any:
+    """Open the storage that a URI or a ZConfig file names."""
     if not is_uri(text):
-        return _open_config(Path(text), before_erase)
+        return _open_config(Path(text), usage)
     if wait_timeout is not None and text.startswith(URI_SCHEMES):
         location, _, query = text.partition("?")
         if "wait_timeout" not in dict(parse_qsl(query)):
             text = f"{location}?{query}{'&' if query else ''}wait_timeout={wait_timeout}"
-    return _open_uri(text, before_erase)
+    return _open_uri(text, usage)
 
 
 def is_uri(text: str) -> bool:
     return "://" in text or text.startswith("demo:(")
 
 
-def _open_uri(text: str, before_erase: Callable[[Path], None]) -> Any:
+def _open_uri(text: str, usage: Usage) -> Any:
     try:
         import zodburi
-        from zodburi.datatypes import convert_int
     except ImportError:
         raise CommandError(missing_extra_message(f"opening {text}", "zeo"), 2) from None
     try:
         factory = zodburi.resolve_uri(text)[0]
-        for uri in re.findall(r"\(([^()]*)\)", text) if text.startswith("demo:(") else [text]:
-            if uri.startswith("zconfig://"):  # its factory is a method of the section
-                _protect_files(getattr(zodburi.resolve_uri(uri)[0], "__self__", None), before_erase)
-            elif uri.startswith("file://"):
-                path, _, query = uri.removeprefix("file://").partition("?")
-                if convert_int(dict(parse_qsl(query)).get("create", "0")) and _has_data(Path(path)):
-                    before_erase(Path(path))
+        if demo := _DEMO_URI.fullmatch(text):
+            base = _open_uri(demo["base"], Usage())
+            return DemoStorage(base=base, changes=_open_uri(demo["changes"], Usage(may_be_missing=True)))
+        if text.startswith("file://"):
+            return _open_file_uri(text, factory, usage)
+        if text.startswith("zconfig://"):
+            section = factory.__self__
+            _protect_files(section, usage)
+            return section.open()
         return factory()
     except (KeyError, ValueError) as error:
         if isinstance(error, POSKeyError):
@@ -73,7 +81,7 @@ def _open_uri(text: str, before_erase: Callable[[Path], None]) -> Any:
 _ZEO_SERVER_SECTION = re.compile(rb"^\s*<zeo[\s>]", re.MULTILINE | re.IGNORECASE)
 
 
-def _open_config(path: Path, before_erase: Callable[[Path], None]) -> Any:
+def _open_config(path: Path, usage: Usage) -> Any:
     import ZConfig
     from raftstorage.ops.transfer.zconfig import load_configuration
     from ZODB.config import ZODBDatabase
@@ -92,7 +100,7 @@ def _open_config(path: Path, before_erase: Callable[[Path], None]) -> Any:
     if len(found) != 1:
         raise CommandError(f"{path} must define exactly one database or storage, but defines {len(found)}", 2)
     (factory,) = found
-    _protect_files(factory, before_erase)
+    _protect_files(factory, usage)
     try:
         return (factory.config.storage if isinstance(factory, ZODBDatabase) else factory).open()
     except ModuleNotFoundError as error:
@@ -101,36 +109,56 @@ def _open_config(path: Path, before_erase: Callable[[Path], None]) -> Any:
         raise CommandError(missing_extra_message(f"the ZEO client in {path}", "zeo"), 2) from None
 
 
-def _has_data(path: Path) -> bool:
-    return path.exists() and path.stat().st_size > len(packed_version)
+def _open_file_uri(uri: str, factory: Callable[[], Any], usage: Usage) -> Any:
+    from zodburi.datatypes import convert_int
+
+    name, _, query = uri.removeprefix("file://").partition("?")
+    path, options = Path(os.path.normpath(name)), dict(parse_qsl(query))
+    create, read_only = (bool(convert_int(options.get(key, "0"))) for key in ("create", "read_only"))
+    blob_dir = options.get("blobstorage_dir")
+    if usage.is_target and "demostorage" not in options:
+        if not read_only:
+            prepare_target(
+                path, Path(blob_dir) if blob_dir else usage.blob_dir, create=create, is_own_blob_dir=False
+            )
+        return factory()
+    storage = _open_source_file(path, None, usage, create=create)
+    if blob_dir and isinstance(storage, SourceFileStorage):
+        storage = BlobStorage(blob_dir, storage, layout=options.get("blobstorage_layout", "automatic"))
+    return DemoStorage(base=storage) if "demostorage" in options else storage
 
 
-def _may_own_blobs(path: Path, blob_dir: Path) -> bool:
-    """Return whether the directory's blobs can be this Data.fs's. A blob is named after its transaction."""
-    if not _has_data(path):
-        return is_claimed_by(blob_dir, str(path))
-    names = list_blob_names(blob_dir)
-    with suppress(NotADataFile), DataFile(path) as file:
-        return not names or any(tid_repr(each.tid) + BLOB_SUFFIX in names for each in file.iterator())
-    return False
+def _open_source_file(path: Path, blob_dir: str | None, usage: Usage, *, create: bool) -> Any:
+    if create and has_data(path):
+        raise CommandError(
+            f"cannot copy from {path}: its setting `create` would erase the file. Remove that setting", 2
+        )
+    if usage.may_be_missing and not (path.exists() and path.stat().st_size):
+        return DemoStorage()
+    return SourceFileStorage(path, blob_dir)
 
 
-def _protect_files(section: object, before_erase: Callable[[Path], None]) -> None:
-    """Raise CommandError if opening a ZConfig section would create a Data.fs, and so delete existing blobs."""
-    from ZODB.config import FileStorage as FileStorageSection
+def _protect_files(section: Any, usage: Usage) -> None:
+    """Make each <filestorage> in a ZConfig section safe to open."""
+    from ZODB import config as sections
 
     config: Any = getattr(section, "config", None)
     if isinstance(section, list):
         for each in section:
-            _protect_files(each, before_erase)
-    elif isinstance(section, FileStorageSection):
+            _protect_files(each, usage)
+    elif isinstance(section, sections.FileStorage):
         path = Path(config.path)
-        if config.create and _has_data(path):
-            before_erase(path)
-        if config.blob_dir and not config.read_only:
-            blob_dir = Path(config.blob_dir)
-            if not path.exists() or (config.create and not _may_own_blobs(path, blob_dir)):
-                require_empty(blob_dir, config.path)
+        if not usage.is_target:
+            section.open = partial(_open_source_file, path, config.blob_dir, usage, create=config.create)
+        elif not config.read_only:
+            blob_dir = Path(config.blob_dir) if config.blob_dir else usage.blob_dir
+            prepare_target(path, blob_dir, create=config.create, is_own_blob_dir=bool(config.blob_dir))
+            config.create = False
+    elif isinstance(section, sections.BlobStorage):
+        _protect_files(config.base, usage._replace(blob_dir=Path(config.blob_dir)))
+    elif isinstance(section, sections.DemoStorage):
+        for each in config.factories:
+            _protect_files(each, Usage(may_be_missing=each.name == "changes"))
     elif hasattr(config, "getSectionAttributes"):
         for name in config.getSectionAttributes():
-            _protect_files(getattr(config, name), before_erase)
+            _protect_files(getattr(config, name), usage)

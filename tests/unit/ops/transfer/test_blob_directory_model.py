@@ -102,14 +102,14 @@ def test_an_aborted_export_keeps_the_blobs_that_it_found(site):
     site.check()
 
 
-def test_the_claim_ends_with_the_first_commit(site):
+def test_the_claim_ends_with_the_first_committed_blob(site):
     """Otherwise a killed export would leave a claim on the blobs of a usable file."""
     claims = []
     with open_source("source.fs", Path("source")) as source, open_target("a.fs", Path("x")) as target:
         target.store_transactions(
             source.transactions(), source, lambda: claims.append(Path("x", CLAIM_FILE).exists())
         )
-    assert claims == [False, False]
+    assert claims == [True, False]
 
 
 def test_a_claim_that_an_older_release_has_left_does_not_cover_later_blobs(site):

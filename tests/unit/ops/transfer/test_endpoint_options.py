@@ -122,6 +122,7 @@ def test_the_advice_for_zeo_works(origin, tmp_path, db_address):
 def test_the_advice_for_a_demo_storage_works(origin, tmp_path, db_address):
     run("export", tmp_path / "base.fs", "--blob-dir", tmp_path / "base", "--cluster", origin)
     uri = "demo:(file://{0}/base.fs?blobstorage_dir={0}/base)/(file://{0}/changes.fs{1})"
+    (tmp_path / "changes.fs").write_bytes(packed_version)
     assert "each inner URI" in run("import", uri.format(tmp_path, ""), "--cluster", db_address, status=1)
     run("import", uri.format(tmp_path, f"?blobstorage_dir={tmp_path}/changes"), "--cluster", db_address)
     assert read_blob(db_address, tmp_path) == b"content"
@@ -136,6 +137,8 @@ NEW_FILES = {
     "zconfig URI": (["zconfig://{0}/new.conf"], "{}"),
     "demo URI": (["demo:(zconfig://{0}/new.conf)/(memory://)"], "{}"),
 }
+#: A DemoStorage is never a target.
+DEMO_FILES = "nested section", "demo URI"
 
 
 @pytest.mark.parametrize("kind", NEW_FILES)
@@ -147,9 +150,10 @@ def test_a_new_file_never_takes_over_a_directory_with_files(kind, origin, tmp_pa
     (tmp_path / "new.conf").write_text(wrapper.format(section))
     (old := tmp_path / "blobs/0x00/old.blob").parent.mkdir(parents=True)
     old.write_bytes(b"old")
-    assert "already has files" in run("export", *arguments, "--cluster", origin, status=2)
+    refusal = "no such file" if kind in DEMO_FILES else "already has files"
+    assert refusal in run("export", *arguments, "--cluster", origin, status=2)
     if wrapper:
-        assert "already has files" in run("import", *arguments, "--cluster", db_address, status=2)
+        assert "no such file" in run("import", *arguments, "--cluster", db_address, status=2)
     assert old.read_bytes() == b"old"
 
 
@@ -211,13 +215,19 @@ def test_an_export_that_failed_in_its_first_transaction_resumes(export, tmp_path
 
 
 @pytest.mark.parametrize("kind", NEW_FILES)
-def test_other_files_than_blobs_are_refused_only_if_they_would_be_deleted(kind, origin, tmp_path):
+def test_other_files_than_blobs_stay(kind, origin, tmp_path):
     arguments, wrapper = NEW_FILES[kind]
     section = f"<filestorage>\n path {tmp_path}/new.fs\n blob-dir {tmp_path}/blobs\n</filestorage>"
     (tmp_path / "new.conf").write_text(wrapper.format(section))
     (other := tmp_path / "blobs/.gitkeep").parent.mkdir()
     other.touch()
-    run("export", *(each.format(tmp_path) for each in arguments), "--cluster", origin, status=2 if wrapper else 0)
+    run(
+        "export",
+        *(each.format(tmp_path) for each in arguments),
+        "--cluster",
+        origin,
+        status=2 * (kind in DEMO_FILES),
+    )
     assert other.exists()
 
 
@@ -231,6 +241,16 @@ def test_the_create_setting_replaces_a_target_but_never_a_source(location, origi
     assert "Remove that setting" in run("import", location.format(tmp_path), "--cluster", db_address, status=2)
     run("import", tmp_path / "Data.fs", "--blob-dir", tmp_path / "blobs", "--cluster", db_address)
     assert read_blob(db_address, tmp_path) == b"content"
+
+
+def test_the_create_setting_erases_nothing_if_there_is_nothing_to_export(origin, tmp_path, db_address):
+    target, path = f"file://{tmp_path}/Data.fs?create=1", tmp_path / "Data.fs"
+    ZODB.DB(str(path)).close()
+    ClientStorage(db_address).close()
+    before = path.read_bytes()
+    assert "is empty" in run("export", target, "--cluster", db_address, status=1)
+    assert "Nothing was written" in run("export", target, "--cluster", origin, "--since", "2099-01-01", status=2)
+    assert path.read_bytes() == before
 
 
 def test_the_create_setting_never_deletes_the_blobs_of_another_database(origin, tmp_path):
