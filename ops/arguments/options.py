@@ -43,9 +43,9 @@ def timeout_option(help_text: str, *, minimum: float = 0.1) -> Any:
 def time_option(help_text: str) -> Any:
     """Create an option for a point in time. A relative time is resolved once, when the command starts."""
 
-    def resolve(text: str) -> str:
+    def resolve(text: str | None) -> str | None:
         try:
-            return format_tid_time(parse_point_in_time(text)) if is_relative_time(text) else text
+            return format_tid_time(parse_point_in_time(text)) if text and is_relative_time(text) else text
         except ValueError as error:
             raise typer.BadParameter(str(error)) from None
 

@@ -34,7 +34,9 @@ def restore(
     directory: Annotated[
         Path | None, typer.Option("--dir", help="Data directory to create. It must be missing or empty.")
     ] = None,
-    at: Annotated[str, time_option(f"Point in time to restore: {TIME_FORMAT_HELP}. Default: the latest.")] = "",
+    at: Annotated[
+        str | None, time_option(f"Point in time to restore: {TIME_FORMAT_HELP}. Default: the latest.")
+    ] = None,
     as_json: JsonOption = False,
     to: Annotated[
         str,
@@ -122,6 +124,9 @@ def restore(
         echo("warning: --allow-empty is ignored, because --in-place cannot restore an empty state", err=True)
     if with_ and storage:
         raise CommandError("--with cannot be combined with --storage: remove one of them", 2)
+    if in_place and at == "":  # an unset shell variable must not replace the live data
+        raise CommandError("--at is empty: give a time, or omit --at to restore the backup's latest state", 2)
+    at = at or ""
     if at:
         parse_point_in_time(at)  # validate the time before contacting a bucket
     if directory is None:
