@@ -537,7 +537,7 @@ class LocalCluster:
     def _save_as(self, cluster_id: str, members: list[LocalMember]) -> None:
         state = {"format": 1, "cluster_id": cluster_id, "members": [asdict(member) for member in members]}
         path = self.directory / "cluster.json"
-        with open_durably(path, temporary=path.with_suffix(".new")) as file:
+        with open_durably(path, temporary=path.with_name(".raftstorage-cluster.tmp")) as file:
             file.write(json.dumps(state, indent=1).encode() + b"\n")
 
     def launch(self, i: int) -> ProcessHandle:

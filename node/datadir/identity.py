@@ -25,6 +25,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Any
 
+from raftstorage.node.datadir.foreign_files import find_endangered_files
 from raftstorage.proto.util.files import make_directory_durably, open_durably, open_or_create
 from raftstorage.proto.util.threads import get_unpatched
 
@@ -335,16 +336,28 @@ class NodeDirectory:
         if found is not None and found.founder_instances.get(node_id) != instance:
             self.write(replace(found, founder_instances={**found.founder_instances, node_id: instance}))
 
+    def _require_unused(self) -> None:
+        """Raise DirectoryError unless a new node can use the directory without destroying anything."""
+        if self.log.exists() or (self.path / "db").exists():
+            raise DirectoryError(
+                f"{self.path} contains a node's data but no node.json, so the node that it belongs to is unknown"
+            ) from None
+        try:
+            names = [str(each.relative_to(self.path)) for each in find_endangered_files(self.path)]
+        except OSError as error:
+            raise DirectoryError(f"{self.path} cannot be used: {error}") from error
+        if names:
+            raise DirectoryError(
+                f"there is no database in {self.path}, and a new one could delete or overwrite these files: "
+                f"{', '.join(names)}. Move them away, or use another directory"
+            ) from None
+
     def _read(self) -> NodeMetadata | None:
         file = self.path / "node.json"
         try:
             text = file.read_bytes()
         except FileNotFoundError:
-            if self.log.exists() or (self.path / "db").exists():
-                raise DirectoryError(
-                    f"{self.path} contains a node's data but no node.json, so the node that it belongs "
-                    "to is unknown"
-                ) from None
+            self._require_unused()
             return None
         except OSError as error:
             raise DirectoryError(f"{file} cannot be read: {error.strerror or error}") from error

@@ -18,12 +18,17 @@ POINTER_FILE = "database"
 INITIAL_DATABASE = "db"
 #: A database directory gets this prefix before it is deleted, so that a partly deleted database is never opened.
 REMOVED_PREFIX = "removed-"
+#: An empty file with this prefix records that the node has fetched or is replacing the database of that name. The
+#: name alone proves nothing: `db-2026-12` may be an operator's copy.
+DISPOSABLE_PREFIX = "disposable-"
 
 _NAME = re.compile(r"db(-[1-9][0-9]{0,18}-[1-9][0-9]{0,18})?")
+#: The entries of a data directory that installing a snapshot can delete or overwrite.
+GENERATED_NAME = re.compile(rf"{POINTER_FILE}(\.tmp)?|({REMOVED_PREFIX}|{DISPOSABLE_PREFIX})?{_NAME.pattern}")
 
 
 class InstallError(SnapshotError):
-    """The `database` file is invalid, or names a directory that does not exist."""
+    """The `database` file is missing or invalid, or names a directory that does not exist."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -84,28 +89,48 @@ def switch_database(
         raise InstallError(str(error)) from error
     if not files.is_directory(directory / name):
         raise InstallError(f"database directory {directory / name} does not exist")
+    if (replaced := current_database(directory, files).name) != INITIAL_DATABASE:
+        mark_disposable(directory / replaced, files)
     content = {"name": name, "index": index, "term": term}
     write_durably(files, directory / POINTER_FILE, json.dumps(content).encode() + b"\n")
 
 
+def mark_disposable(path: Path, files: SnapshotFiles = SYSTEM_FILES) -> None:
+    """Durably allow `remove_stale_databases` to delete the database `path`, unless it is active by then."""
+    files.close(files.create_empty(path.with_name(DISPOSABLE_PREFIX + path.name)))
+    files.sync_directory(path.parent)
+
+
 def remove_stale_databases(directory: Path, files: SnapshotFiles = SYSTEM_FILES) -> None:
-    """Remove inactive databases, and the temporary files of an interrupted install. Call this at startup.
+    """Remove disposable databases, and the temporary files of an interrupted install. Call this at startup.
 
     Raises InstallError, and removes nothing, if the active database cannot be determined. Raises OSError if a file
     operation fails.
     """
     keep = current_database(directory, files)
-    for name in files.names(directory):
-        path = directory / name
-        if _NAME.fullmatch(name) and name != keep.name and files.is_directory(path):
-            log.info("removing stale database %s; the active database is %s", path, keep.name)
-            # The rename of the `database` file must be durable before the old database is removed.
-            files.sync_directory(directory)
-            remove_database(path, files)
-        elif name.startswith(REMOVED_PREFIX):
-            remove_tree(files, path)
-        elif name == POINTER_FILE + ".tmp":
-            files.remove(path)
+    names = [name for name in files.names(directory) if GENERATED_NAME.fullmatch(name)]
+    inactive = [n for n in names if _NAME.fullmatch(n) and n != keep.name and files.is_directory(directory / n)]
+    if inactive and keep.name not in names:
+        raise InstallError(
+            f"{directory / POINTER_FILE} is missing, so the active database is unknown (found: "
+            f"{', '.join(inactive)}). Replace this node, or create that file for the database db-INDEX-TERM, "
+            'with the content {"name": "db-INDEX-TERM", "index": INDEX, "term": TERM}'
+        )
+    if inactive:  # the rename of the `database` file must be durable before the old database is removed
+        files.sync_directory(directory)
+    for name in inactive:
+        if name == INITIAL_DATABASE or DISPOSABLE_PREFIX + name in names:
+            log.info("removing stale database %s; the active database is %s", directory / name, keep.name)
+            remove_database(directory / name, files)
+        else:
+            log.warning(
+                "the node does not use %s, but has no record of creating it, and keeps it", directory / name
+            )
+    for name in filter(GENERATED_NAME.fullmatch, files.names(directory)):
+        if name.startswith(REMOVED_PREFIX) and files.is_directory(directory / name):
+            remove_tree(files, directory / name)
+        elif name.startswith(DISPOSABLE_PREFIX) or name == POINTER_FILE + ".tmp":
+            files.remove(directory / name)
 
 
 def remove_database(path: Path, files: SnapshotFiles = SYSTEM_FILES) -> None:
@@ -116,6 +141,8 @@ def remove_database(path: Path, files: SnapshotFiles = SYSTEM_FILES) -> None:
         files.rename(path, renamed)
         files.sync_directory(path.parent)
         remove_tree(files, renamed)
+        if (marker := DISPOSABLE_PREFIX + path.name) in files.names(path.parent):
+            files.remove(path.with_name(marker))
 
 
 def _check(installed: InstalledDatabase) -> None:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import re
 import secrets
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 from contextlib import aclosing, asynccontextmanager
@@ -32,6 +33,9 @@ from raftstorage.proto import raft_pb2 as pb
 from raftstorage.proto.util.futures import wait_shielded
 
 log = logging.getLogger(__name__)
+
+#: The directory of a snapshot is named after its random id.
+SNAPSHOT_NAME = re.compile(r"[0-9a-f]{32}")
 
 MIB = 1 << 20
 #: Maximum streams per receiver: the current stream, and a broken stream whose failure this node has not noticed
@@ -144,10 +148,8 @@ class SnapshotStore:
         self.files.make_directory(self._directory)
         for name in self.files.names(self._directory):
             path = self._directory / name
-            if self.files.is_directory(path):
+            if SNAPSHOT_NAME.fullmatch(name) and self.files.is_directory(path):
                 remove_tree(self.files, path)
-            else:
-                self.files.remove(path)
 
     async def stop(self) -> None:
         """Wait for the caller to close all streams, then stop all background work. Snapshots stay on disk."""

@@ -11,6 +11,7 @@ After a restart, partly fetched files are reused as far as their checksums match
 from __future__ import annotations
 
 import logging
+import re
 import struct
 from collections import defaultdict
 from contextlib import suppress
@@ -28,12 +29,15 @@ from raftstorage.node.snapshots.files import (
     remove_tree,
     write_durably,
 )
-from raftstorage.node.snapshots.install import remove_database
+from raftstorage.node.snapshots.install import mark_disposable, remove_database
 from raftstorage.node.snapshots.rate_limit import RateLimiter
 from raftstorage.node.snapshots.types import MAX_CHUNK_BYTES, SnapshotError, SnapshotRefused, check_manifest
 from raftstorage.proto import raft_pb2 as pb
 
 log = logging.getLogger(__name__)
+
+#: The entries of the staging directory. Any others are not the node's.
+STAGED_NAME = re.compile(r"files|(manifest|positions)(\.tmp)?")
 
 _CRC = struct.Struct(">I")
 _Key = tuple[str, int, int]  # A file is identified by its name, size and checksum.
@@ -158,7 +162,7 @@ class StagingArea:
     async def discard(self) -> None:
         """Remove the staging directory. Raises OSError on failure."""
         await self.close()
-        await self._worker.run(partial(remove_tree, self._files, self._directory))
+        await self._worker.run(self._remove_directory)
         self.manifest, self._staged = None, {}
 
     # ---- verification --------------------------------------------------------------------------------
@@ -335,10 +339,23 @@ class StagingArea:
             raise OSError(f"{self._files_directory} has missing or unexpected files: {sorted(found ^ expected)}")
         files.sync_directory(self._files_directory)
         remove_database(target, files)
+        mark_disposable(target, files)
         files.rename(self._files_directory, target)
         files.sync_directory(target.parent)
-        remove_tree(files, self._directory)
+        self._remove_directory()
         files.sync_directory(target.parent)
+
+    def _remove_directory(self) -> None:
+        """Remove the staged files, and then the directory unless it has other files."""
+        files = self._files
+        with suppress(FileNotFoundError):
+            for name in filter(STAGED_NAME.fullmatch, files.names(self._directory)):
+                if files.is_directory(path := self._directory / name):
+                    remove_tree(files, path)
+                else:
+                    files.remove(path)
+            if not files.names(self._directory):
+                files.remove_directory(self._directory)
 
 
 def _key(file: pb.SnapshotFile) -> _Key:

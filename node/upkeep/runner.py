@@ -9,8 +9,10 @@ import shutil
 import sys
 from collections import Counter
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 
+from raftstorage.node.datadir.foreign_files import TEST_RESTORE_PREFIX
 from raftstorage.node.upkeep.options import UpkeepOptions
 from raftstorage.node.upkeep.process import JobProcess
 from raftstorage.proto.settings.upkeep import BACKUP, BACKUP_TRY, FOLLOW, OFFLOAD, TRUSTED_TIME_VARIABLE
@@ -58,6 +60,7 @@ class JobRunner:
         self._address = address
         self._tls = tls
         self._scratch = scratch.absolute()
+        self._job_tmpdir = self._scratch / f"{TEST_RESTORE_PREFIX}job"
         self._reserve_bytes = reserve_bytes
         self._restore_bytes = restore_bytes
         self._hangs: Counter[str] = Counter()
@@ -73,7 +76,7 @@ class JobRunner:
             if name == BACKUP_TRY:
                 if (missing := self._restore_bytes() - self._measure_spare_bytes()) > 0:
                     return f"skipped to protect the disk reserve: the node needs {format_size(missing)} more space"
-                self._scratch.mkdir(mode=0o700, exist_ok=True)
+                self._job_tmpdir.mkdir(mode=0o700, parents=True, exist_ok=True)
             self.processes[name] = JobProcess(name, command, environment, on_report, level)
         except OSError as error:
             return f"it could not be started: {error}"
@@ -88,7 +91,7 @@ class JobRunner:
         paths = {
             TLS_VARIABLE: self._tls,
             BACKUP_KEY_VARIABLE: self._options.key_file,
-            "TMPDIR": self._scratch if name == BACKUP_TRY else None,
+            "TMPDIR": self._job_tmpdir if name == BACKUP_TRY else None,
         }
         return environment | {variable: str(path) for variable, path in paths.items() if path is not None}
 
@@ -115,8 +118,10 @@ class JobRunner:
 
     async def remove_scratch(self) -> None:
         """Delete what a killed test restore has left."""
-        if self._scratch.exists():
-            await asyncio.to_thread(shutil.rmtree, self._scratch, ignore_errors=True)
+        with suppress(OSError):  # the directory is missing, or has other files
+            for each in list(self._scratch.glob(f"{TEST_RESTORE_PREFIX}*")):
+                await asyncio.to_thread(shutil.rmtree, each, ignore_errors=True)
+            self._scratch.rmdir()
 
     async def close(self) -> None:
         """Kill all jobs, and wait briefly for them to exit."""

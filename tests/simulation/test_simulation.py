@@ -10,6 +10,7 @@ import subprocess
 import sys
 from collections import Counter, defaultdict
 from collections.abc import Iterator
+from dataclasses import astuple, replace
 from pathlib import Path
 from unittest import mock
 
@@ -20,7 +21,7 @@ from tests.simulation.__main__ import main
 from tests.simulation.blob_workload import CARRIED_SCENARIO
 from tests.simulation.campaign import Campaign
 from tests.simulation.contenders import RESERVATION_SCENARIO
-from tests.simulation.crash_points import CRASH_POINTS, PACK_POINTS
+from tests.simulation.crash_points import CRASH_POINTS, DIRECTORY_STEP, PACK_POINTS
 from tests.simulation.invariants import InvariantChecker
 from tests.simulation.node import SimNode
 from tests.simulation.restores import RESTORE_SCENARIO
@@ -138,6 +139,11 @@ def test_the_checker_accepts_a_restored_nodes_snapshot_that_a_restart_installs()
 def test_a_first_snapshot_survives_a_crash_in_its_activation_and_a_later_power_cut() -> None:
     """The node crashes before it syncs the rename of its `database` file, so the next start must sync it."""
     plan = Plan.draw(31500177)
+    # The seed's crashes must come two steps later, which the node takes to mark the fetched database.
+    faults = (
+        replace(each, number=each.number + 2) if DIRECTORY_STEP in astuple(each) else each for each in plan.faults
+    )
+    plan = replace(plan, faults=tuple(faults))
     assert not Simulation(plan).run().failure
     with mock.patch("tests.simulation.snapshots.remove_stale_databases"):  # this function makes the sync
         assert "rejects an intact directory" in Simulation(plan).run().failure, "choose another seed"

@@ -16,6 +16,7 @@ from contextlib import suppress
 from itertools import takewhile
 from pathlib import Path
 
+from raftstorage.node.datadir.foreign_files import WARM_LIST_NAME
 from raftstorage.node.service.responses import Responder
 from raftstorage.node.service.session import now
 from raftstorage.node.service.validation import invalid
@@ -157,7 +158,7 @@ class WarmListFiles:
                 temporary.write_bytes(_checksum(state) + state)
                 temporary.replace(self._directory / name)
             for path in self._directory.glob("*"):
-                if path.name not in existing:
+                if WARM_LIST_NAME.fullmatch(path.name) and path.name not in existing:
                     path.unlink()
 
 

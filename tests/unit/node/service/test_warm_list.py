@@ -47,15 +47,17 @@ def test_clients_that_start_together_take_turns():
 
 
 def test_corrupt_files_are_ignored_and_those_of_dropped_databases_removed(tmp_path):
-    lists = {name: reported([1, 2]) for name in ("intact", "corrupt", "dropped")}
+    lists = {name: reported([1, 2]) for name in ("intact", "corrupt", "d" * 32)}
+    (tmp_path / "notes").touch()
     files = WarmListFiles(tmp_path, lambda: lists)
     asyncio.run(files.save())
-    state = lists.pop("dropped").state
+    state = lists.pop("d" * 32).state
     asyncio.run(files.save())
     (tmp_path / "corrupt").write_bytes((tmp_path / "corrupt").read_bytes()[:-1])
-    lists = {name: WarmList() for name in ("intact", "corrupt", "dropped")}
+    lists = {name: WarmList() for name in ("intact", "corrupt", "d" * 32)}
     WarmListFiles(tmp_path, lambda: lists).restore()
     assert [each.state for each in lists.values()] == [state, b"", b""]
+    assert (tmp_path / "notes").exists()
 
 
 def test_disk_error_is_only_logged(tmp_path, caplog):

@@ -11,6 +11,7 @@ from raftstorage.node.snapshots.install import (
     InstallError,
     current_database,
     database_name,
+    mark_disposable,
     remove_database,
     remove_stale_databases,
     switch_database,
@@ -46,12 +47,16 @@ def test_startup_removes_only_inactive_databases(tmp_path: Path) -> None:
     for name in ("db", "db-7-1", "db-9-1", "removed-db-3-1", "log", "snapshots", "incoming", "db-old", "dbx"):
         make_directory(tmp_path, name)
     (tmp_path / "node.json").write_text("{}")
+    for name in ("db-2026-12", "removed-pages"):  # an operator's
+        make_directory(tmp_path, name)
+    switch_database(tmp_path, "db-7-1", 7, 1)
     (tmp_path / "database.tmp").write_text("half a na")
     switch_database(tmp_path, "db-9-1", 9, 1)
     (tmp_path / "database.tmp").write_text("half a na")
     remove_stale_databases(tmp_path)
     assert names(tmp_path) == [
-        "database", "db-9-1", "db-old", "dbx", "incoming", "log", "node.json", "snapshots",
+        "database", "db-2026-12", "db-9-1", "db-old", "dbx", "incoming", "log", "node.json", "removed-pages",
+        "snapshots",
     ]  # fmt: skip
     remove_stale_databases(tmp_path)
     assert current_database(tmp_path) == InstalledDatabase("db-9-1", 9, 1)
@@ -59,9 +64,19 @@ def test_startup_removes_only_inactive_databases(tmp_path: Path) -> None:
 
 def test_startup_on_the_initial_database_removes_an_uninstalled_snapshot(tmp_path: Path) -> None:
     make_directory(tmp_path, "db")
-    make_directory(tmp_path, "db-9-1")
+    mark_disposable(make_directory(tmp_path, "db-9-1"))
     remove_stale_databases(tmp_path)
     assert names(tmp_path) == ["db"]
+
+
+def test_the_only_database_survives_the_loss_of_the_pointer_file(tmp_path: Path) -> None:
+    mark_disposable(make_directory(tmp_path, "db-9-1"))
+    with pytest.raises(InstallError, match="database is missing") as raised:
+        remove_stale_databases(tmp_path)
+    advice = str(raised.value).partition("with the content ")[2]
+    (tmp_path / "database").write_text(advice.replace("INDEX", "9").replace("TERM", "1"))
+    remove_stale_databases(tmp_path)
+    assert names(tmp_path) == ["database", "db-9-1"]
 
 
 @pytest.mark.parametrize(

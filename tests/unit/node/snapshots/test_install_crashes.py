@@ -36,6 +36,7 @@ def put_new(disk: ModelDisk) -> None:
     """Create the new database as a completed fetch leaves it."""
     for name, content in CONTENTS.items():
         disk.put(NODE / NEW.name / name, content)
+    disk.put(NODE / f"disposable-{NEW.name}", b"")
 
 
 def steps_of(work: Callable[[ModelDisk], None], prepare: Callable[[ModelDisk], None]) -> int:

@@ -60,3 +60,11 @@ def test_incomplete_snapshot_does_not_replace_the_target(area, tmp_path):
     with pytest.raises(OSError, match="missing or unexpected"):
         run(area.finish(target))
     assert (target / NAME).read_bytes() == b"old"
+
+
+@pytest.mark.parametrize("is_finished", [True, False])
+def test_foreign_files_in_the_staging_directory_stay(area, tmp_path, is_finished):
+    (foreign := tmp_path / "staging" / "upload.pdf").touch()
+    receive(area, len(DATA))
+    run(area.finish(tmp_path / "db-1-1") if is_finished else area.discard())
+    assert list(foreign.parent.iterdir()) == [foreign]

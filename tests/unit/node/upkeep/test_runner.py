@@ -81,7 +81,7 @@ def test_a_job_that_uses_too_much_memory_is_killed(run):
 
 def test_a_test_restore_never_takes_the_disk_reserve(run, tmp_path):
     assert "skipped to protect" in run("", "backup-try", size=1 << 60)
-    file = tmp_path / "scratch" / "data"
+    scratch = tmp_path / "scratch"
     program = "open(os.environ['TMPDIR'] + '/data', 'w'); signal.pause()"
-    assert "stopped to protect" in run(program, "backup-try", reserve=lambda: file.exists() << 60)
-    assert not file.parent.exists()
+    assert "stopped to protect" in run(program, "backup-try", reserve=lambda: any(scratch.glob("*/data")) << 60)
+    assert not scratch.exists()
