@@ -10,7 +10,7 @@ import subprocess
 import sys
 from collections import Counter, defaultdict
 from collections.abc import Iterator
-from dataclasses import astuple, replace
+from dataclasses import replace
 from pathlib import Path
 from unittest import mock
 
@@ -141,7 +141,7 @@ def test_a_first_snapshot_survives_a_crash_in_its_activation_and_a_later_power_c
     plan = Plan.draw(31500177)
     # The seed's crashes must come two steps later, which the node takes to mark the fetched database.
     faults = (
-        replace(each, number=each.number + 2) if DIRECTORY_STEP in astuple(each) else each for each in plan.faults
+        replace(each, number=each.number + 2) if each.detail == DIRECTORY_STEP else each for each in plan.faults
     )
     plan = replace(plan, faults=tuple(faults))
     assert not Simulation(plan).run().failure
