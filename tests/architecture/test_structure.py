@@ -169,6 +169,13 @@ def test_groups_of_modules_have_no_import_cycles(directory: str) -> None:
     assert find_cycles(graph) == []
 
 
+def test_only_the_plone_recovery_needs_plone() -> None:
+    prefixes = ("raftstorage.ops.plone", "plone.", "Products.")
+    files = [path for part in TOP_PACKAGES for path in source_files(part)]
+    found = {path.parent for path in files if any(name.startswith(prefixes) for name in imports_of(path))}
+    assert found == {ROOT / "ops/plone"}
+
+
 def test_only_one_module_inspects_the_stack() -> None:
     inspection = re.compile(r"\b(_getframe|currentframe|f_back|f_locals|inspect\.stack|walk_stack)\b")
     found = [

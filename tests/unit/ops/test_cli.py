@@ -152,4 +152,5 @@ def test_no_message_recommends_an_old_spelling() -> None:
     )
     root = Path(__file__).parents[3]
     paths = [path for part in ("client", "node", "ops", "proto") for path in (root / part).rglob("*.py")]
+    paths = [path for path in paths if path.parent != root / "ops/plone"]  # undelete.py has its own --to
     assert [path.name for path in paths if in_message.search(path.read_text("utf-8"))] == []

@@ -1,0 +1,10 @@
+"""Recovers deleted Plone content. `docs/examples/undelete.py` starts `command.main` inside a Plone process.
+
+Plone is not a dependency, so no other package may import these modules. A recovery has three stages:
+
+1. `selection` chooses the item and its snapshot, with the searches of `history`.
+2. `leftovers` removes what cannot be copied from that snapshot, in memory only.
+3. `recovery` copies the rest into the live site, and `access` decides and reports who may see it.
+
+`python -m tests.e2e.plone.recovery` tests this package on a real site.
+"""

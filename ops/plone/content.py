@@ -1,0 +1,81 @@
+"""Finds Plone content, in the live site or in a snapshot of its history."""
+
+from collections.abc import Iterator
+from typing import Any
+
+from Acquisition import aq_base
+from plone.base.interfaces import IPloneSiteRoot
+from plone.dexterity.interfaces import IDexterityContent
+
+from .errors import Refusal
+
+#: The annotation that has an item's comments.
+CONVERSATION_KEY = "plone.app.discussion:conversation"
+
+
+def is_content(item: Any) -> bool:
+    """Return whether `item` is content, without loading it."""
+    return bool(IDexterityContent.implementedBy(type(aq_base(item))))
+
+
+def get_path(item: Any) -> str:
+    return "/".join(item.getPhysicalPath())
+
+
+def get_annotation(item: Any, key: str) -> Any:
+    return getattr(aq_base(item), "__annotations__", {}).get(key, {})
+
+
+def traverse(item: Any, path: str) -> Any:
+    """Follow `path` without acquisition or redirects. Return None if nothing is there."""
+    for name in filter(None, path.split("/")):
+        item = item._getOb(name, None) if hasattr(aq_base(item), "_getOb") else None
+    return item
+
+
+def walk(item: Any) -> Iterator[Any]:
+    """Yield a content item and all content below it."""
+    yield item
+    for child in item.objectValues() if item.isPrincipiaFolderish else ():
+        if is_content(child):
+            yield from walk(child)
+
+
+def find_site(app: Any, path: str) -> Any:
+    """Return the Plone site that `path` leads into."""
+    site, item = None, app
+    for name in path.split("/"):
+        if (item := traverse(item, name)) is None:
+            break
+        if item._p_jar is not app._p_jar:
+            raise Refusal(f"{get_path(item)} is in a mounted database, whose history this script cannot search")
+        if IPloneSiteRoot.providedBy(item):
+            site = item
+    if site is None or site is item:
+        raise Refusal("the path is not below a Plone site. Begin it with the site's id, as in /Plone/news")
+    return site
+
+
+def list_comments(item: Any) -> list[Any]:
+    conversation = get_annotation(item, CONVERSATION_KEY)
+    return list(conversation.__of__(item).values()) if conversation else []
+
+
+def find_live(site: Any, **query: object) -> Any:
+    """Return an existing item that matches the catalog query, or None."""
+    catalog = site.portal_catalog
+    for path in [brain.getPath() for brain in catalog.unrestrictedSearchResults(**query)]:
+        if (found := traverse(site.getPhysicalRoot(), path)) is not None:
+            return found
+        catalog.uncatalog_object(path)  # a deletion can leave a stale entry
+    return None
+
+
+def list_tools(old_site: Any, site: Any) -> Iterator[tuple[Any, Any]]:
+    """Yield the objects of `old_site` that any item may refer to, each with its counterpart in `site`."""
+    for name, tool in old_site._tree.items():  # objectItems() would open a mounted catalog
+        if name in site._tree and not is_content(tool):
+            yield tool, site._tree[name]
+    yield old_site, site
+    yield old_site.getSiteManager(), site.getSiteManager()
+    yield old_site.portal_historiesstorage._getZVCRepo(), site.portal_historiesstorage._getZVCRepo()

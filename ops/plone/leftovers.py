@@ -1,0 +1,149 @@
+"""Removes what cannot be recovered from a historical item, so that the rest can be copied.
+
+Old sites have leftovers that Plone tolerates, such as the data of removed add-ons. A child, an annotation, a field
+or a version is removed only if a trial copy of it fails. The changes stay in the historical connection's memory.
+"""
+
+from collections.abc import Callable
+from typing import Any
+
+from Acquisition import aq_base, aq_parent
+from Products.CMFEditions.ZVCStorageTool import ZVCAwareWrapper
+
+from .content import CONVERSATION_KEY, get_path, is_content, list_tools, traverse
+from .copier import TrialCopier, map_counterparts
+from .errors import DirectReference, Unreadable, detect_unreadable
+
+#: Without one of these attributes, an item would be corrupt, or its state would contradict its permissions.
+ESSENTIAL_ATTRIBUTES = {"__annotations__", "__parent__", "_count", "_mt_index", "_tree", "workflow_history"}
+
+
+class LeftoverFilter:
+    """Filters the historical item `old`, which is to be recovered into the live `site`.
+
+    Args:
+        explain_exclusion: Returns why a readable item below `old` must be removed, or None.
+
+    Attributes:
+        losses: Descriptions of what was removed.
+    """
+
+    def __init__(self, site: Any, old: Any, explain_exclusion: Callable[[Any], str | None]) -> None:
+        self.losses: list[str] = []
+        self._old, self._explain_exclusion = old, explain_exclusion
+        self._old_site = traverse(old.getPhysicalRoot(), get_path(site))
+        self._uids: set[str] = set()
+        outside = [aq_parent(old), *(tool for tool, _ in list_tools(self._old_site, site))]
+        #: The objects at which a trial copy stops.
+        self._boundary = map_counterparts((each, each) for each in outside)
+
+    def run(self) -> None:
+        items = [self._old]
+        for item in items:
+            self._check_annotation_mapping(item)
+            items += self._filter_content(item)
+        self._uids.update(item.UID() for item in items)
+        self._boundary.update(map_counterparts((item, item) for item in items))
+        for item in items:
+            for name, child in list_children(item):  # for children that are not content, such as scripts
+                if fault := self._try_copy(child, item):
+                    self._remove_child(item, name, f"cannot be copied ({fault})")
+            self._filter_annotations(item)
+            self._filter_fields(item)
+            self._filter_versions(item)
+
+    def _try_copy(self, value: object, item: Any) -> Unreadable | DirectReference | None:
+        try:
+            TrialCopier(self._uids, self._boundary).copy(value, item.getId())
+        except (Unreadable, DirectReference) as fault:
+            return fault
+        return None
+
+    def _filter_content(self, folder: Any) -> list[Any]:
+        """Return the content in `folder` that is to be recovered, and remove the other content."""
+        kept = []
+        for name in [name for name, child in list_children(folder) if is_content(child)]:
+            try:
+                with detect_unreadable():
+                    folder._tree[name]._p_activate()
+            except Unreadable as fault:
+                self._remove_child(folder, name, f"cannot be loaded ({fault})")
+                continue
+            if reason := self._explain_exclusion(child := folder._getOb(name)):
+                self._remove_child(folder, name, reason)
+            else:
+                kept.append(child)
+        return kept
+
+    def _remove_child(self, folder: Any, name: str, reason: str) -> None:
+        folder._tree[name] = None  # _delOb() would load the child, to find it in the index of types
+        for names in folder._mt_index.values():
+            names.pop(name, None)
+        folder._delOb(name)
+        self.losses.append(f"{get_path(folder)}/{name} and any contents, because it {reason}")
+
+    def _check_annotation_mapping(self, item: Any) -> None:
+        """Remove all annotations if a value that is stored in the mapping's own record makes it unreadable."""
+        try:
+            with detect_unreadable():
+                list(getattr(aq_base(item), "__annotations__", {}).items())
+        except Unreadable as fault:
+            del aq_base(item).__annotations__
+            for name, _ in list_children(item):  # a folder lists only the children that its annotations name
+                item.getOrdering().notifyAdded(name)
+            self.losses.append(f"all annotations of {get_path(item)}, such as comments and ordering ({fault})")
+
+    def _filter_annotations(self, item: Any) -> None:
+        annotations = getattr(aq_base(item), "__annotations__", {})
+        for key, value in list(annotations.items()):
+            fault = self._try_copy((key, value), item)
+            if key == CONVERSATION_KEY and isinstance(fault, DirectReference):
+                value.__parent__ = aq_base(item)  # a check-in leaves the working copy as the parent
+                fault = self._try_copy(value, item)
+            if fault:
+                del annotations[key]
+                self.losses.append(f"the annotation {key} of {get_path(item)} ({fault})")
+
+    def _filter_fields(self, item: Any) -> None:
+        for name, value in aq_base(item).__getstate__().items():
+            if name not in ESSENTIAL_ATTRIBUTES and isinstance(fault := self._try_copy(value, item), Unreadable):
+                delattr(aq_base(item), name)
+                self.losses.append(f"the attribute {name} of {get_path(item)} ({fault})")
+
+    def _filter_versions(self, item: Any) -> None:
+        if (history_id := self._old_site.portal_historyidhandler.queryUid(item, None)) is None:
+            return
+        try:
+            with detect_unreadable():
+                self.losses += self._purge_unreadable_versions(item, history_id)
+        except (Unreadable, DirectReference) as fault:
+            del aq_base(item).cmf_uid
+            vars(aq_base(item)).pop("version_id", None)
+            self.losses.append(f"the versions of {get_path(item)} ({fault})")
+
+    def _purge_unreadable_versions(self, item: Any, history_id: int) -> list[str]:
+        """Purge versions as Plone does, and return the losses. Raises the fault if no version can be kept."""
+        storage, losses = self._old_site.portal_historiesstorage, []
+        if not (history := storage.getHistoryMetadata(history_id)):
+            return []
+        versions = storage.zvc_repo._histories[history.retrieve(0)["vc_info"].history_id]
+        if self._try_copy((history, versions), item) is None:
+            return []
+        for number in list(history._available):
+            entry = history.retrieve(number)
+            version = aq_base(versions.getVersionById(entry["vc_info"].version_id))
+            if fault := self._try_copy((entry, version._data), item):
+                if history.getLength(countPurged=False) == 1:
+                    raise fault
+                version._data = ZVCAwareWrapper(None, entry["metadata"])  # purge() would load the data
+                history._full[number] = dict(entry)  # marks the bucket as changed, which purge() does not
+                storage.purge(history_id, number, entry["metadata"])
+                losses.append(f"version {number} of {get_path(item)} ({fault})")
+        if fault := self._try_copy((history, versions), item):
+            raise fault
+        return losses
+
+
+def list_children(item: Any) -> list[tuple[str, Any]]:
+    """Return the names and objects in a folder, without loading the objects."""
+    return list((getattr(aq_base(item), "_tree", None) or {}).items())
