@@ -40,3 +40,28 @@ jobs:
           for name in sites sites.many_sites tier lifecycle sharing releases; do
             .venv/bin/python -m "tests.simulation.$name" --seeds 100 --from "$SEED"
           done
+
+  plone-recovery:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    strategy:
+      fail-fast: false
+      matrix:
+        constraints:  # one for each of TESTED_PLONE_VERSIONS in ops/plone/command.py
+          - https://dist.plone.org/release/6.1-latest/constraints.txt
+          - helm/examples/plone/constraints.txt
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - name: Install Plone, RaftStorage and SeaweedFS
+        run: |
+          python3 -m venv .venv
+          .venv/bin/pip install -q ".[test]"
+          python3 -m venv .cache/plone
+          .cache/plone/bin/pip install -q -c "${{ matrix.constraints }}" Plone ".[backup,node,zodb]"
+          "$CONDA/bin/conda" create -q -y -p "$PWD/.cache/seaweedfs" --override-channels -c conda-forge 'seaweedfs>=4.18'
+      - name: Recover deleted content
+        run: |
+          .venv/bin/python -m tests.e2e.plone.recovery .cache/plone "$RUNNER_TEMP/recovery" \
+            --seed "$((GITHUB_RUN_NUMBER * 1000))" --seeds 30

@@ -1,10 +1,11 @@
 """Recovers a deleted folder in a real Plone site, and copies the site to staging, with the manual's commands.
 
-    python -m tests.e2e.plone.recovery PLONE DIRECTORY
+    python -m tests.e2e.plone.recovery PLONE DIRECTORY [--seed N] [--seeds COUNT]
 
 The site is a named database on three nodes with TLS, and has an encrypted backup in a SeaweedFS bucket. The folder
 is recovered from the history while editors save, and from the backup after a pack. Each time, the folder must be
 as it was before the deletion, and the other pages as they were after it. Both recipes for a copy then run twice.
+A Classic UI site gets the cases of `classic.py`, and the model test of `model.py` with COUNT seeds from N.
 
 PLONE is an environment with Plone and RaftStorage. DIRECTORY must be new, and keeps the logs.
 """
@@ -68,6 +69,9 @@ class Operator:
         # These steps use a second site, in a process of its own.
         self.type(f"{STEPS} check_later_translation check_shared_assets")
 
+    def check_classic_site(self, seeds: range) -> None:
+        self.type(f"SEEDS='{' '.join(map(str, seeds))}' {STEPS} create_classic check_classic check_model")
+
     def recover_from_history(self) -> None:
         before = self._list_transactions()
         (deletion,) = [each["tid"] for each in before if each["description"] == "delete the folder"]
@@ -99,7 +103,7 @@ class Operator:
         self.type(f"{self._admin} {BACK_UP}")
         self.type("cd instance && ZCONSOLE=zconsole ZEO_ADDRESS=zeo:8100 bash docker-entrypoint.sh pack")
         self.type(FROM_BACKUP)
-        self.type(f"{STEPS} compare check_packed")
+        self.type(f"{STEPS} compare check_packed check_move_in_backup")
         self.type(f"{self._admin} {BACK_UP}")
 
     def copy_production(self, staging: LocalCluster) -> None:
@@ -119,7 +123,7 @@ class Operator:
         return [json.loads(line) for line in subprocess.check_output(command).splitlines()]
 
 
-def main(plone: Path, directory: Path) -> None:
+def main(plone: Path, directory: Path, seed: int = 0, seeds: int = 5) -> None:
     programs, directory = plone.absolute() / "bin", directory.absolute()
     (directory / "s3").mkdir(parents=True)
     shutil.copy(ROOT / "docs/examples/undelete.py", directory)
@@ -145,6 +149,7 @@ def main(plone: Path, directory: Path) -> None:
         operator.recover_from_history()
         operator.recover_from_backup()
         operator.copy_production(staging)
+        operator.check_classic_site(range(seed, seed + seeds))
     print("all checks passed")
 
 

@@ -33,11 +33,11 @@ PROFILES = ("plone.app.contenttypes", "plonetheme.barceloneta", "plone.app.discu
 LARGE_FILE_BYTES = 9 << 20
 
 
-def log_in(app: Any) -> Any:
+def log_in(app: Any, name: str = "Plone") -> Any:
     """Act as the administrator, and return the site."""
-    setSite(app.Plone)
+    setSite(app[name])
     newSecurityManager(None, app.acl_users.getUser("admin").__of__(app.acl_users))
-    return app.Plone
+    return app[name]
 
 
 def create_site(app: Any) -> Any:
@@ -67,6 +67,17 @@ def create_multilingual_site(app: Any) -> Any:
     SetupMultilingualSite().setupSite(site)
     transaction.commit()
     return site
+
+
+def create_classic_site(app: Any) -> None:
+    """Create a Classic UI site with comments, working copies and workflow policies."""
+    log_in(app)
+    setSite(None)
+    profiles = [f"plone.app.{name}:default" for name in ("contenttypes", "discussion", "iterate")]
+    setSite(addPloneSite(app, "classic", extension_ids=(*profiles, "Products.CMFPlacefulWorkflow:base")))
+    for name in ("ann", "bob"):
+        api.user.create(f"{name}@example.org", name, "a long password")
+    transaction.commit()
 
 
 def add(parent: Any, kind: str, name: str, **fields: object) -> Any:

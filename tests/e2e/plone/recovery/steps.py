@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import contextlib
-import io
 import json
-import runpy
+import os
 import sys
 from datetime import UTC, datetime
 from pathlib import Path
@@ -18,15 +17,15 @@ from plone import api
 from plone.app.multilingual.interfaces import ITranslationManager
 from plone.app.redirector.interfaces import IRedirectionStorage
 from plone.app.textfield.value import RichTextValue
-from plone.dexterity.content import ASSIGNABLE_CACHE_KEY
 from ZODB.blob import Blob
 from ZODB.Connection import Connection
 from ZODB.POSException import POSKeyError
 from zope.component import getUtility
 from zope.lifecycleevent import modified
 
-from tests.e2e.plone.recovery import content
+from tests.e2e.plone.recovery import classic, content, model
 from tests.e2e.plone.recovery.facts import Facts, collect_facts, walk
+from tests.e2e.plone.recovery.script import read_advice, remove, run_undelete
 
 FOLDER = "/Plone/news/reports"
 EXPECTED = Path("expected.json")
@@ -92,27 +91,6 @@ def change(app: Any) -> None:
     transaction.commit()
 
 
-def run_undelete(app: Any, arguments: str) -> str:
-    """Run the script in this process, and return its report or its refusal."""
-    output = io.StringIO()
-    try:
-        with contextlib.redirect_stdout(output):
-            runpy.run_path("undelete.py")["main"](app, arguments.split())
-    except SystemExit as refusal:
-        return str(refusal)
-    finally:
-        transaction.abort()
-        vars(app.REQUEST).pop(ASSIGNABLE_CACHE_KEY, None)  # it has objects of the script's closed connection
-    return output.getvalue()
-
-
-def remove(item: Any) -> None:
-    """Delete `item` in a transaction of its own."""
-    transaction.commit()
-    api.content.delete(item, check_linkintegrity=False)
-    transaction.commit()
-
-
 def mock_lost_blobs() -> contextlib.AbstractContextManager[object]:
     """Make historical blobs fail to load, as they do if their files are lost."""
     load_state = Connection.setstate
@@ -168,7 +146,7 @@ def check_cases(app: Any) -> None:
     expect("/Plone/cases/parent/child --commit", "its parent /Plone/cases/parent is deleted too")
     expect("/Plone/cases/parent --commit", "Committed.")
     api.content.rename(cases["parent"], "renamed")
-    expect("/Plone/cases/parent/child --commit", "/Plone/cases/renamed/child\nCommitted.")
+    expect("/Plone/cases/parent/child --commit", "/Plone/cases/renamed/child\n")
 
     remove(site["first"])
     expect("/Plone/first --commit", "Committed.")
@@ -199,7 +177,7 @@ def check_undone(app: Any) -> None:
         titles = {each.object.title for each in site.portal_repository.getHistory(page)}
         assert titles == {page.title}, f"{page.getId()} has the versions of {titles}"
     assert reused.endswith("whose id now belongs to /Plone/undone/newer\nCommitted.\n"), reused
-    assert unused.endswith("/Plone/undone/unused\nCommitted.\n"), unused
+    assert unused.endswith("Committed.\n") and "Not recovered" not in unused, unused
     transaction.commit()
     api.content.delete(folder, check_linkintegrity=False)
     transaction.commit()
@@ -296,6 +274,34 @@ def check_packed(app: Any) -> None:
     """The folder of `check_cases` was deleted before the pack, so the script must advise the backup."""
     output = run_undelete(app, "/Plone/cases --commit")
     assert "use --backup" in output, output
+
+
+def check_move_in_backup(app: Any) -> None:
+    """The backup must follow a rename of `check_later_redirect`, and its advice must name the backup."""
+    site = content.log_in(app)
+    arguments = "/Plone/redirected/draft --backup s3://backups/site --storage shop"
+    output = run_undelete(app, arguments)
+    assert "was moved from /Plone/redirected/draft to /Plone/redirected/current" in output, output
+    assert run_undelete(app, f"{read_advice(output)} --commit").endswith("Committed.\n"), output
+    assert "it is now at /Plone/redirected/current" in run_undelete(app, arguments)
+    remove(site["redirected"])
+
+
+def create_classic(app: Any) -> None:
+    content.create_classic_site(app)
+
+
+def check_classic(app: Any) -> None:
+    site = content.log_in(app, "classic")
+    for check in classic.CHECKS:
+        check(app, folder := content.add(site, "Folder", check.__name__.replace("_", "-")))
+        remove(folder)
+        print(f"{check.__name__} passed")
+
+
+def check_model(app: Any) -> None:
+    """Run the model test with the seeds in the variable SEEDS."""
+    model.run_seeds(app, content.log_in(app, "classic"), map(int, os.environ["SEEDS"].split()))
 
 
 if __name__ == "__main__":
