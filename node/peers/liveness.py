@@ -16,6 +16,7 @@ import grpc.aio
 from raftstorage.node.rpc.admin_client import connect_admin
 from raftstorage.proto.admin_pb2 import IdentifyRequest
 from raftstorage.proto.transport.calls import Call
+from raftstorage.proto.transport.channels import dial_address
 
 #: A node sends something on each link and snapshot stream at least this often, and says so in its hello.
 KEEPALIVE_SECONDS = 0.5
@@ -29,6 +30,9 @@ GRACE_SECONDS = 0.5
 MAX_SILENCE_SECONDS = 20.0
 CHECK_INTERVAL_SECONDS = 0.25
 PROBE_TIMEOUT_SECONDS = 3.0
+#: How long a TCP proxy may take to close a connection whose backend is gone. By then, the default election timeout
+#: has passed anyway.
+MAX_REFUSAL_SECONDS = 1.0
 
 
 class LivenessMonitor:
@@ -95,6 +99,21 @@ def drop_call(call: Call) -> None:
     call.connection.http2.reset(call.stream)
     if not call.connection.http2.streams:
         call.connection.abort(ConnectionError("nothing arrives on the connection"))
+
+
+async def is_refusing_connections(address: str) -> bool:
+    """Return whether a new TCP connection to `address` fails, or is closed before anything was sent on it.
+
+    There is no TLS handshake, because it would delay the handshakes that restore the links to a live node.
+    """
+    try:
+        with await dial_address(address) as sock:
+            async with asyncio.timeout(MAX_REFUSAL_SECONDS):
+                return not await asyncio.get_running_loop().sock_recv(sock, 1)
+    except TimeoutError:  # a live node waits for the caller's first byte
+        return False
+    except OSError:
+        return True
 
 
 async def probe_node(address: str) -> bool:

@@ -13,8 +13,8 @@ the peer does not cancel, that stream must be dead on the peer's side.
 
 Either side closes a stream on which nothing arrives; see `liveness`.
 
-When a link closes, the peer is probed once. A peer that does not answer is reported as gone, which lets an
-election begin early. A machine that falls silent closes no link, and a proxy can delay the probe's failure.
+When a link closes, the peer is probed once. A peer that refuses the connection is reported as gone, which lets an
+election begin early. A machine that falls silent closes no link, and a proxy can delay or hide the refusal.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ from raftstorage.node.peers.handshake import (
     refusal_kind,
 )
 from raftstorage.node.peers.health import PeerProblem, ProblemTracker
-from raftstorage.node.peers.liveness import probe_node
+from raftstorage.node.peers.liveness import is_refusing_connections, probe_node
 from raftstorage.node.peers.stream import EOF, MAX_QUEUE_BYTES, MAX_QUEUE_MESSAGES, Link, make_padding
 from raftstorage.node.raft.membership import Membership
 from raftstorage.node.raft.types import Message
@@ -206,8 +206,8 @@ class PeerTransport(raft_pb2_grpc.PeersServicer):
         clock: Exchanges its time with the peers.
         on_accepted: Called on the event loop with the peer of every new link. Exceptions are logged.
         on_refused: Called when a peer refuses this node, once per reason. Exceptions are logged.
-        on_gone: Called with the id of a member whose link has closed, and that does not answer on a new
-            connection. Exceptions are logged.
+        on_gone: Called with the id of a member whose link has closed, and that refuses a new connection.
+            Exceptions are logged.
     """
 
     def __init__(
@@ -635,13 +635,12 @@ class PeerTransport(raft_pb2_grpc.PeersServicer):
         if node in self._dialers:
             self._dialers[node].on_link_down()
             if self._running:
-                self._track_task(asyncio.create_task(self._report_if_gone(link)))
+                self._track_task(asyncio.create_task(self._report_if_gone(node, self._dialers[node].address)))
         self._wake()
 
-    async def _report_if_gone(self, link: Link) -> None:
-        node = link.peer.node_id
-        if not await self.probe(link) and node not in self._links:
-            log.info("peer %d does not answer on a new connection", node)
+    async def _report_if_gone(self, node: int, address: str) -> None:
+        if await is_refusing_connections(address) and node not in self._links:
+            log.info("peer %d accepts no new connection", node)
             _run_callback(self._on_gone, node)
 
     def _wake(self) -> None:

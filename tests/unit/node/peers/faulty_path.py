@@ -15,6 +15,7 @@ class FaultyPath:
 
     Attributes:
         connections: The number of connections accepted so far.
+        used: The numbers of the connections that have carried data.
         max_packet_bytes: A connection stalls at the first larger write, as TCP does at a lost packet.
         bytes_per_second: The rate of each direction of a connection, or 0 for no limit.
     """
@@ -22,6 +23,7 @@ class FaultyPath:
     def __init__(self, target: str) -> None:
         self.address = ""
         self.connections = 0
+        self.used: set[int] = set()
         self.max_packet_bytes = 1 << 30
         self.bytes_per_second = 0
         self._target = target
@@ -36,7 +38,11 @@ class FaultyPath:
         self.tasks.add(asyncio.current_task())
         self.connections += 1
         number, (host, port) = self.connections, self._target.split(":")
-        far_reader, far_writer = await asyncio.open_connection(host, port)
+        try:
+            far_reader, far_writer = await asyncio.open_connection(host, port)
+        except OSError:
+            writer.close()
+            return
         try:
             with suppress(asyncio.CancelledError):
                 await asyncio.gather(
@@ -57,6 +63,7 @@ class FaultyPath:
                     await asyncio.Event().wait()
                 if not data:
                     break
+                self.used.add(number)
                 writer.write(data)
                 await writer.drain()
                 await asyncio.sleep(0.01 if self.bytes_per_second else 0)

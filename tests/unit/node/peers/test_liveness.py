@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import asyncio
+import select
+import socket
 import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
@@ -139,7 +141,7 @@ def test_bytes_of_an_incomplete_message_are_reported_only_while_they_arrive() ->
     run(work())
 
 
-def test_a_peer_is_reported_as_gone_only_if_it_does_not_answer(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_a_peer_is_reported_as_gone_only_if_it_refuses_connections(monkeypatch: pytest.MonkeyPatch) -> None:
     async def work() -> None:
         gone: list[int] = []
         async with linked(monkeypatch, on_gone=gone.append) as (one, two, path):
@@ -150,6 +152,45 @@ def test_a_peer_is_reported_as_gone_only_if_it_does_not_answer(monkeypatch: pyte
             await two.stop()
             await until(lambda: gone)
             assert gone == [2]
+
+    run(work())
+
+
+def test_a_reset_costs_only_the_handshake_of_the_new_link(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(liveness, "OVERDUE_SECONDS", 600.0)  # a late keepalive or frame must not add a connection
+    monkeypatch.setattr("raftstorage.proto.transport.dialing.ATTEMPT_DELAY_SECONDS", 60.0)
+
+    async def work() -> None:
+        async with linked(monkeypatch) as (one, _, path):
+            before = path.connections
+            for task in filter(None, path.tasks):
+                task.cancel()
+            await until(lambda: len(one.accepted) == 2 and path.connections == before + 2)
+            assert sum(number > before for number in path.used) == 1
+
+    run(work())
+
+
+@pytest.mark.parametrize(
+    ("server", "is_gone"),
+    [("refuses", True), ("exits", True), ("closes", True), ("waits", False), ("speaks first", False)],
+)
+def test_which_servers_count_as_gone(server: str, is_gone: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(liveness, "MAX_REFUSAL_SECONDS", 0.05 if server == "waits" else 60.0)
+
+    async def work() -> None:
+        with socket.socket() as listener:
+            listener.bind(("127.0.0.1", 0))
+            probe = asyncio.create_task(liveness.is_refusing_connections(f"127.0.0.1:{listener.getsockname()[1]}"))
+            if server != "refuses":
+                listener.listen()
+                await until(lambda: select.select([listener], [], [], 0)[0])
+            if server == "exits":  # the kernel closed the process's links before its listening socket
+                listener.close()
+            elif server in ("closes", "speaks first"):
+                with listener.accept()[0] as connection:
+                    connection.sendall(b"" if is_gone else b"x")
+            assert await probe is is_gone
 
     run(work())
 
