@@ -240,7 +240,7 @@ class Node:
             clock=self._clock,
             on_accepted=self._on_peer_accepted,
             on_refused=self._on_refused_by_peer,
-            on_gone=lambda peer: self.driver.record_peer_gone(peer),
+            on_gone=lambda peer: self._transfers.record_peer_gone(peer),
         )
 
     def _assemble(self, durable: DurableState) -> NodeComponents:

@@ -18,7 +18,7 @@ The meaning of some message fields depends on the message type:
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 
 from . import confchange, dispatch, election, evidence, snapshots, transfer
 from . import leader as leader_module
@@ -170,9 +170,9 @@ class RaftCore:
         elif (self.elapsed >= self._election_timeout or evidence.is_campaign_due(self)) and self.can_campaign:
             election.campaign(self, pre=True)
 
-    def record_peer_gone(self, node: int) -> None:
+    def record_peer_gone(self, node: int, penalties: Mapping[int, int] | None = None) -> None:
         """Record that the process of `node` seems to have ended. See `evidence`."""
-        evidence.on_peer_gone(self, node)
+        evidence.on_peer_gone(self, node, penalties or {})
 
     def record_partial_message(self, node: int) -> None:
         """Record that more bytes of an incomplete message have arrived from `node`. See `evidence`."""

@@ -8,6 +8,10 @@ Evidence changes only timers. False evidence therefore acts like a fast or a slo
 property depends. It cannot depose a leader either, unless a majority has it: the other voters ignore a pre-vote
 while they have a live leader.
 
+After a crash, the voters campaign in the *successor order*: by penalty, and then by id. The order never decides a
+vote, so the last voter still wins if it alone can. Voters that disagree on the order, such as those of different
+releases, at worst wait for the ordinary timeout.
+
 Arriving bytes must not keep a leader in office whose own link only trickles. A follower cannot tell whose link is
 slow, so it limits the harm instead: the time from the first bytes of an entry until the news of its commit. That
 news waits in the same queue as every new entry, so the limit covers a long queue as well as one long message.
@@ -15,7 +19,8 @@ news waits in the same queue as every new entry, so the limit covers a long queu
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections.abc import Mapping
+from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
 from .types import MessageType
@@ -39,11 +44,13 @@ class Evidence:
 
     Attributes:
         gone_ticks: Ticks since the leader's process was reported gone, or None if the report no longer counts.
+        penalties: How unfit each voter was to lead at that report. A voter that is not listed has 0, the best.
         awaited_index: The index of the entry that was presumably arriving when bytes began to count, or 0.
         awaited_ticks: Ticks since `awaited_index` was set.
     """
 
     gone_ticks: int | None = None
+    penalties: Mapping[int, int] = field(default_factory=dict)
     awaited_index: int = 0
     awaited_ticks: int = 0
 
@@ -54,27 +61,27 @@ class Evidence:
             self.awaited_ticks += 1
 
 
-def on_peer_gone(core: RaftCore, node: int) -> None:
+def on_peer_gone(core: RaftCore, node: int, penalties: Mapping[int, int]) -> None:
     """If `node` is the leader, stop ignoring other candidates, and prepare to campaign."""
     if _is_followed(core, node) and core.evidence.gone_ticks is None:
-        core.evidence.gone_ticks = 0
+        core.evidence.gone_ticks, core.evidence.penalties = 0, penalties
 
 
 def is_campaign_due(core: RaftCore) -> bool:
-    """Return whether to start a pre-vote because the leader is gone. Voters begin in the order of their ids."""
+    """Return whether to start a pre-vote because the leader is gone. Voters begin in the successor order."""
     ticks = core.evidence.gone_ticks
     if ticks is None or ticks > MAX_GONE_TIMEOUTS * core.config.election_ticks:
         return False
-    rank = sum(node < core.node_id and node != core.leader for node in core.membership.voters)
+    rank = sum(_is_earlier_successor(core, node) and node != core.leader for node in core.membership.voters)
     return core.leader == 0 or ticks > STAGGER_TICKS * rank
 
 
 def on_pre_vote_granted(core: RaftCore, node: int) -> None:
-    """Leave the early election to `node` if it has a lower id, and return to the ordinary timeout.
+    """Leave the early election to `node` if it is an earlier successor, and return to the ordinary timeout.
 
     Between distant voters, a pre-vote takes longer than STAGGER_TICKS. Both would win theirs, and split the vote.
     """
-    if core.evidence.gone_ticks is not None and node < core.node_id:
+    if core.evidence.gone_ticks is not None and _is_earlier_successor(core, node):
         core.become_follower(core.term, 0)
         core.evidence.gone_ticks = None
 
@@ -104,6 +111,12 @@ def reset_timer(core: RaftCore) -> None:
     """Restart the election timer, because the leader was heard."""
     core.elapsed = 0
     core.evidence.gone_ticks = None
+
+
+def _is_earlier_successor(core: RaftCore, node: int) -> bool:
+    """Return whether `node` comes before this node in the successor order."""
+    penalties = core.evidence.penalties
+    return (penalties.get(node, 0), node) < (penalties.get(core.node_id, 0), core.node_id)
 
 
 def _is_followed(core: RaftCore, node: int) -> bool:

@@ -341,9 +341,9 @@ class Driver(DriverView):
             self._fatal(error)
         self._pump(apply=self._core.role is Role.LEADER)
 
-    def record_peer_gone(self, node: int) -> None:
-        """Record that the process of `node` seems to have ended. The next tick acts on it."""
-        self._core.record_peer_gone(node)
+    def record_peer_gone(self, node: int, penalties: dict[int, int]) -> None:
+        """Record that the process of `node` seems to have ended. The next tick acts on it; see `Evidence`."""
+        self._core.record_peer_gone(node, penalties)
 
     def record_partial_message(self, node: int) -> None:
         """Record that more bytes of an incomplete message have arrived from `node`."""

@@ -10,6 +10,8 @@ The first reason that applies decides:
 A transfer for the zone must not start a cycle. Its target prefers the same zone, and so stays the leader. The
 target has no disk for which it would hand over again. Whatever else takes leadership out of the zone, `ZonePauses`
 delays its return.
+
+The same reasons order the voters' campaigns after a crash; see `assign_penalties`.
 """
 
 from __future__ import annotations
@@ -21,6 +23,7 @@ from math import inf
 from typing import NamedTuple
 
 from raftstorage.node.raft.quorum import has_quorum
+from raftstorage.node.replica.peer_status import PeerStatus
 from raftstorage.node.replica.zone_pauses import ALL_NODES, ZonePauses
 from raftstorage.proto.admin_pb2 import ZoneStatus
 from raftstorage.proto.raft_pb2 import ZoneNote
@@ -61,7 +64,7 @@ class ZoneSettings:
 
 
 class Reason(enum.Enum):
-    """Why leadership moves. The values are used in log messages."""
+    """Why leadership moves, the most urgent reason first. The values are used in log messages."""
 
     FULL_DISK = "this node's disk is nearly full"
     SLOW_DISK = "this node's disk is much slower"
@@ -208,11 +211,11 @@ class TransferPolicy:
         fast = {
             node: voter.wait
             for node, voter in seen.voters.items()
-            if voter.has_space and voter.is_current and SLOW_FACTOR * voter.wait <= seen.own_wait
+            if voter.has_space and voter.is_current and _is_slower(seen.own_wait, voter.wait)
         }
         if seen.is_job_running:
             self._slow_intervals = 0
-        elif seen.own_wait >= MIN_SLOW_SECONDS and has_quorum(seen.voter_sets, fast.keys()):
+        elif has_quorum(seen.voter_sets, fast.keys()):
             self._slow_intervals = min(MIN_SLOW_INTERVALS, self._slow_intervals + 1)
             if self._slow_intervals == MIN_SLOW_INTERVALS and now - self._last_slow_transfer >= SLOW_PAUSE_SECONDS:
                 self._slow_intervals, self._last_slow_transfer = 0, now
@@ -222,12 +225,39 @@ class TransferPolicy:
         return 0
 
 
+def assign_penalties(voters: Mapping[int, PeerStatus]) -> dict[int, int]:
+    """Return each voter's penalty in the election after a crash.
+
+    It is 0 for a voter that would keep leadership, and otherwise grows with the urgency of the voter's `Reason` to
+    hand over. Only the statuses that all voters receive count, so that the voters arrive at the same order.
+    """
+    notes = [status.zone_note for status in voters.values() if status.zone_note is not None]
+    shortest_wait = min((note.disk_wait_seconds for note in notes), default=0.0)
+    order = [None, *reversed(Reason)]
+    return {node: order.index(_predict_reason(status, shortest_wait)) for node, status in voters.items()}
+
+
+def _predict_reason(status: PeerStatus, shortest_wait: float) -> Reason | None:
+    note = status.zone_note or ZoneNote()
+    applies = {
+        Reason.FULL_DISK: status.disk_full,
+        Reason.SLOW_DISK: _is_slower(note.disk_wait_seconds, shortest_wait),
+        Reason.ZONE: ZoneSettings(note.zone, note.leader_zone).is_outside,
+    }
+    return next((reason for reason in Reason if applies[reason]), None)
+
+
+def _is_slower(wait: float, other_wait: float, factor: int = SLOW_FACTOR) -> bool:
+    """Return whether writes that take `wait` seconds are slow, both in themselves and beside another node's."""
+    return wait >= max(MIN_SLOW_SECONDS, factor * other_wait)
+
+
 def _is_healthy(node: int, seen: Interval) -> bool:
     """Return whether a voter could have led during the interval.
 
     The voter reports the speed of its own disk, because a distant leader waits long for every acknowledgement.
     """
     voter, note = seen.voters[node], seen.zone_notes.get(node)
-    if note is None or note.disk_wait_seconds >= max(MIN_SLOW_SECONDS, ZONE_SLOW_FACTOR * seen.disk_wait):
+    if note is None or _is_slower(note.disk_wait_seconds, seen.disk_wait, ZONE_SLOW_FACTOR):
         return False
     return bool(voter.has_space) and voter.is_responsive and voter.is_current and voter.has_applied

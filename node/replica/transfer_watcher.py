@@ -16,7 +16,14 @@ from raftstorage.node.datadir.disk_space import DiskWatcher, SpaceLevel
 from raftstorage.node.raft.types import Role, RoleChange
 from raftstorage.node.replica.driver import Driver
 from raftstorage.node.replica.peer_status import PeerStatus
-from raftstorage.node.replica.transfer_policy import Interval, Reason, TransferPolicy, Voter, ZoneSettings
+from raftstorage.node.replica.transfer_policy import (
+    Interval,
+    Reason,
+    TransferPolicy,
+    Voter,
+    ZoneSettings,
+    assign_penalties,
+)
 from raftstorage.proto.admin_pb2 import ZoneStatus
 from raftstorage.proto.raft_pb2 import ZoneNote
 
@@ -79,6 +86,13 @@ class TransferWatcher:
             self._statuses[peer] = status
         if status.zone_note is not None and status.zone_note.pauses:
             self._policy.pauses.merge(status.zone_note.pauses, _now())
+
+    def record_peer_gone(self, peer: int) -> None:
+        """Report to the driver that a peer's process seems to have ended, and which voters are unfit to lead."""
+        driver = self._driver
+        statuses = {**self._statuses, driver.node_id: self.local_status()}
+        voters = {node: status for node, status in statuses.items() if node in driver.membership.voters}
+        driver.record_peer_gone(peer, assign_penalties(voters))
 
     def record_order(self, to_node: int) -> None:
         """Record an operator's order, just before it is passed to `Driver.transfer_leader`."""

@@ -161,4 +161,7 @@ class SimLinks:
         raise AssertionError("a link has carried an invalid message")
 
     def on_first_batch(self, link: Link) -> None: ...
-    def on_status(self, link: Link) -> None: ...
+
+    def on_status(self, link: Link) -> None:
+        if link.status is not None:
+            self._node.transfers.record_status(link.peer.node_id, link.status)

@@ -494,7 +494,7 @@ class SimNode:
             self.driver.receive([message])
 
     def record_peer_gone(self, peer: int) -> None:
-        self.driver.record_peer_gone(peer)
+        self.transfers.record_peer_gone(peer)
 
     def record_partial_message(self, peer: int) -> None:
         self.driver.record_partial_message(peer)

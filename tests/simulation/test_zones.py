@@ -54,3 +54,25 @@ def test_the_checker_notices_leadership_that_never_settles() -> None:
         node.zones = replace(node.zones, zone="a", leader_zone="a")
     with mock.patch.object(ZoneSettings, "is_outside", True):
         assert "leadership still moves" in simulation.run().failure
+
+
+def test_a_crash_elects_the_voter_in_the_zone_although_its_id_is_higher() -> None:
+    """The nodes have links, because followers exchange their statuses only there."""
+    simulation = Simulation(Plan("zones", 3, 1, FAULT_AT + 1, 2.0, NetworkConditions(), ()))
+    simulation.limits.is_enabled = simulation.limits.checks_full_disks = False
+    simulation.network.has_links = True
+    nodes, leaders = simulation.nodes, []
+    for node in nodes.values():
+        node.zones = ZoneSettings("b" if node.id == 1 else "a", "a", 2, PAUSE_SECONDS)
+
+    def crash_leader() -> None:
+        leaders.append(nodes[1].driver.leader)
+        nodes[leaders[0]].kill()
+        for node in nodes.values():
+            if node.loop is not None:
+                node.loop.call_later(0.02, node.record_peer_gone, leaders[0])  # after the messages in flight
+
+    simulation.world.after(FAULT_AT, crash_leader)
+    simulation.world.after(FAULT_AT + 0.3, lambda: leaders.append(nodes[1].driver.leader))
+    assert simulation.run().failure == ""
+    assert sorted(leaders) == [2, 3]

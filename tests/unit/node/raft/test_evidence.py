@@ -121,12 +121,13 @@ def test_an_election_follows_the_last_report(longer_log: int, reported_at: tuple
 
 @pytest.mark.parametrize("size", [3, 5])
 @pytest.mark.parametrize("delay", [1, 2, 3, 4])
-def test_distant_voters_do_not_split_the_vote(size: int, delay: int) -> None:
+@pytest.mark.parametrize("penalty", [0, 1])
+def test_distant_voters_do_not_split_the_vote(size: int, delay: int, penalty: int) -> None:
     """Every message takes `delay` ticks. A pre-vote and a vote each need a round trip."""
     cluster = led(size)
     cluster.crash(1)
     for node in range(2, size + 1):
-        cluster[node].record_peer_gone(1)
+        cluster[node].record_peer_gone(1, {2: penalty})
     in_transit: deque[list[Message]] = deque([] for _ in range(delay))
     for _ in range(4 * delay + 1):
         for message in in_transit.popleft():
@@ -134,7 +135,21 @@ def test_distant_voters_do_not_split_the_vote(size: int, delay: int) -> None:
         for node in range(2, size + 1):
             cluster.tick(node)
         in_transit.append([message for node in range(2, size + 1) for message in sent_by(cluster, node)])
-    assert cluster.leaders == {1: 1, 2: 2}
+    assert cluster.leaders == {1: 1, 2: 3 if penalty else 2}
+
+
+@pytest.mark.parametrize("longer_log", [0, 2, 3])
+@pytest.mark.parametrize(("penalties", "first"), [({2: 1}, 3), ({3: 1}, 2), ({2: 1, 3: 1}, 2), ({2: 2, 3: 1}, 3)])
+def test_an_unfit_voter_wins_only_if_it_alone_can(penalties: dict[int, int], first: int, longer_log: int) -> None:
+    cluster = led()
+    cluster.propose(1, b"x")
+    cluster.settle(lambda message: {message.from_node, message.to_node} == {1, longer_log})
+    cluster.drop()
+    cluster.crash(1)
+    for node in (2, 3):
+        cluster[node].record_peer_gone(1, penalties)
+    run(cluster, 1 if longer_log in (0, first) else 1 + STAGGER_TICKS)
+    assert cluster.leaders == {1: 1, 2: longer_log or first}
 
 
 @pytest.mark.parametrize(
@@ -163,6 +178,16 @@ def test_the_leaders_next_bytes_restore_the_whole_timeout(is_complete: bool) -> 
     assert cluster[2].has_live_leader
     cluster.tick(2, ELECTION)
     assert role(cluster, 2) is Role.FOLLOWER
+
+
+@pytest.mark.parametrize("unfit", [{2: 2, 3: 3}, {2: 3, 3: 2}], ids=["both yield", "neither yields"])
+def test_voters_that_disagree_on_the_order_elect_after_the_ordinary_timeout(unfit: dict[int, int]) -> None:
+    cluster = led()
+    cluster.crash(1)
+    for node in (2, 3):
+        cluster[node].record_peer_gone(1, {unfit[node]: 1})
+    run(cluster, 1 + STAGGER_TICKS + 2 * ELECTION)
+    assert len(cluster.leaders) == 2
 
 
 def test_a_leader_that_stops_after_a_transfer_causes_no_election() -> None:

@@ -5,7 +5,15 @@ from __future__ import annotations
 from dataclasses import replace
 
 import pytest
-from raftstorage.node.replica.transfer_policy import Interval, Reason, TransferPolicy, Voter, ZoneSettings
+from raftstorage.node.replica.peer_status import PeerStatus
+from raftstorage.node.replica.transfer_policy import (
+    Interval,
+    Reason,
+    TransferPolicy,
+    Voter,
+    ZoneSettings,
+    assign_penalties,
+)
 from raftstorage.node.replica.zone_pauses import ZonePauses
 from raftstorage.proto.admin_pb2 import ZoneStatus
 from raftstorage.proto.raft_pb2 import ZoneNote, ZonePause
@@ -179,3 +187,23 @@ def test_an_invalid_pause_is_bounded(seconds: float, remaining: float) -> None:
     pauses = ZonePauses(600)
     pauses.merge({3: ZonePause(term=1, seconds=seconds)}, 0)
     assert pauses.remaining_seconds(3, 0) == remaining
+
+
+def report(wait: float = 0.0, zone: str = "a", leader_zone: str = "a", *, is_full: bool = False) -> PeerStatus:
+    return PeerStatus(is_full, 0, ZoneNote(zone=zone, leader_zone=leader_zone, disk_wait_seconds=wait))
+
+
+@pytest.mark.parametrize(
+    ("statuses", "order"),
+    [
+        pytest.param([report(is_full=True), report(0.3), report(zone="b"), report()], [4, 3, 2, 1], id="urgency"),
+        pytest.param([report(zone="b", is_full=True), report(0.3), report()], [3, 2, 1], id="two reasons"),
+        pytest.param([report(0.15), report()], [1, 2], id="slower, but not slow"),
+        pytest.param([report(0.3, "b"), report(0.6), report(0.3)], [2, 3, 1], id="all disks are slow"),
+        pytest.param([report(zone="b", leader_zone=""), report()], [1, 2], id="no leader zone"),
+        pytest.param([PeerStatus(True, 0), report(0.3), PeerStatus(False, 0)], [2, 3, 1], id="older releases"),
+    ],
+)
+def test_voters_that_would_hand_over_are_the_last_successors(statuses: list[PeerStatus], order: list[int]) -> None:
+    penalties = assign_penalties(dict(enumerate(statuses, 1)))
+    assert sorted(penalties, key=penalties.__getitem__) == order
