@@ -227,17 +227,25 @@ class Limits(NamedTuple):
     redial_seconds: float = SESSION_REDIAL_SECONDS
     overlaps: Sequence[int] = DOUBLING_OVERLAPS
     relay_overlaps: Sequence[int] = CALL_OVERLAPS  # of the requests to a relay
+    is_urgent: bool = False  # see `connect`
 
 
 @asynccontextmanager
 async def open_stream(
-    address: str | Route, method: str, parse: Callable[[bytes], Any], access: Access | None = None
+    address: str | Route,
+    method: str,
+    parse: Callable[[bytes], Any],
+    access: Access | None = None,
+    *,
+    is_urgent: bool = False,
 ) -> AsyncIterator[ClientCall]:
     """Start a streaming call of `method` at `address`, on a dedicated connection.
 
-    `parse` deserializes the responses. Raises the same errors as `open_channel`.
+    `parse` deserializes the responses. An urgent stream redials a silent address sooner and more often. Raises the
+    same errors as `open_channel`.
     """
-    async with open_connection(address, access, Limits()) as (connection, endpoint):
+    limits = Limits(redial_seconds=0.0, is_urgent=True) if is_urgent else Limits()
+    async with open_connection(address, access, limits) as (connection, endpoint):
         yield ClientCall(connection, endpoint, method, parse)
 
 
@@ -415,7 +423,13 @@ async def _open_direct_connection(
     try:
         metadata = {} if access is None else access.metadata()
         connection, ip_and_port = await connect(
-            candidates, tls, limits.message_bytes, limits.step_seconds, limits.redial_seconds, limits.overlaps
+            candidates,
+            tls,
+            limits.message_bytes,
+            limits.step_seconds,
+            limits.redial_seconds,
+            limits.overlaps,
+            is_urgent=limits.is_urgent,
         )
     except TlsError as error:
         raise NotSent(str(error)) from error

@@ -245,11 +245,14 @@ async def connect(
     step_seconds: float = CONNECT_TIMEOUT_SECONDS,
     tcp_redial_seconds: float = 0.0,
     overlaps: Sequence[int] = DOUBLING_OVERLAPS,
+    *,
+    is_urgent: bool = False,
 ) -> tuple[Connection, SocketAddress]:
     """Connect to the first (IP address, port) at which a server responds. Return the connection and that address.
 
     See `dial_first` for `candidates` and `overlaps`. `max_message_bytes` limits the size of a response. An IP
-    address that does not accept the connection is dialed again after `tcp_redial_seconds`.
+    address that does not accept the connection is dialed again after `tcp_redial_seconds`, and without backoff if
+    `is_urgent`. The later steps always back off, because they cost a slow server CPU time.
 
     Raises ssl.SSLError or ClosedEarly if the handshake fails, NotSent if no server responds, and TlsError if the
     TLS files cannot be used.
@@ -259,7 +262,7 @@ async def connect(
 
     async def handshake(attempt: Attempt[SocketAddress, Connection]) -> Connection:
         start_step = partial(attempt.start_step, step_seconds)
-        start_step(tcp_redial_seconds)
+        start_step(tcp_redial_seconds, is_urgent=is_urgent)
         connection = await start_connection(await dialing.dial(attempt.way), tls, max_message_bytes, start_step)
         attempt.resources.callback(connection.abort, ConnectionError("the connection is no longer needed"))
         return connection

@@ -50,6 +50,9 @@ DOUBLING_OVERLAPS = (1, 2, 4)
 #: The schedule of calls. A slow node gets at most three copies. The second and the third start together, so that a
 #: round-robin gRPC proxy sends them to different backends.
 CALL_OVERLAPS = (1, 0)
+#: The schedule of urgent steps, without backoff. If a load balancer chooses randomly among three backends, of
+#: which one is dead, all six attempts reach that backend in one dial of 729.
+URGENT_OVERLAPS = (1,) * 5
 #: How many attempts on one way may fail, and the pause after the first failure. The pause doubles, up to
 #: ATTEMPT_DELAY_SECONDS.
 MAX_FAILURES_PER_WAY, FAILURE_PAUSE_SECONDS = 4, 0.025
@@ -104,17 +107,19 @@ class Attempt(Generic[W, T]):
         #: Closes the connection. The caller of `dial_first` must exit it.
         self.resources = AsyncExitStack()
         self.steps = 0
+        self.is_urgent = False
         self.step_seconds = self.redial_seconds = math.inf
         self.step_started = clock()
         self._clock, self._on_step = clock, on_step
 
-    def start_step(self, seconds: float, redial_seconds: float = 0.0) -> None:
+    def start_step(self, seconds: float, redial_seconds: float = 0.0, *, is_urgent: bool = False) -> None:
         """Start a step that should take one round trip, and fails after `seconds`.
 
         `redial_seconds`, and at least ATTEMPT_DELAY_SECONDS, is the delay in the dial's schedule of overlapping
-        attempts on the same way.
+        attempts on the same way. While all of them are at an urgent step, that schedule is URGENT_OVERLAPS.
         """
         self.steps += 1
+        self.is_urgent = is_urgent
         self.step_seconds, self.step_started = seconds, self._clock()
         self.redial_seconds = max(redial_seconds, ATTEMPT_DELAY_SECONDS)
         self._on_step()
@@ -249,9 +254,10 @@ class _Dialer(Generic[W, T]):
     def _find_due_time(self, way: W) -> float:
         """Return when the next attempt on `way` may start, on the dial's clock."""
         running = [each for each in self._running if each.way == way]
-        if len(running) > len(self._overlaps) or any(each.redial_seconds == math.inf for each in running):
+        overlaps = URGENT_OVERLAPS if all(each.is_urgent for each in running) else self._overlaps
+        if len(running) > len(overlaps) or any(each.redial_seconds == math.inf for each in running):
             return math.inf
-        times = (each.step_started + self._overlaps[len(running) - 1] * each.redial_seconds for each in running)
+        times = (each.step_started + overlaps[len(running) - 1] * each.redial_seconds for each in running)
         return max(times, default=-math.inf)
 
     def _start_attempt(self, way: W) -> None:
