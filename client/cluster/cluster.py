@@ -201,9 +201,15 @@ class Cluster:
             if self._embedded is None
             else partial(LocalReplicas, self._embedded.find, self._embedded.exclusive_error)
         )
+        dial_node = partial(
+            dial,
+            access=access if directory is None else None,
+            # A sole address may be a load balancer's, and the client knows no other until a node has answered.
+            is_urgent=lambda: len(self.addresses) == 1 and not self.cluster_id,
+        )
         self._replicas: Replicas = replicas(
             self.addresses,
-            Environment(self._loop, rng, partial(dial, access=access if directory is None else None)),
+            Environment(self._loop, rng, dial_node),
             self.invalidations,
             self.metrics,
             client_id=uuid.uuid4().hex,

@@ -12,6 +12,8 @@ from raftstorage.proto.carried_blobs import CarriedBlob
 from raftstorage.proto.tids import Z64
 from raftstorage.proto.transport.client_calls import Endpoint
 
+from .members import MemberReport, is_former_member
+
 #: A replica's default weight in the distribution of reads.
 DEFAULT_READ_WEIGHT = 100
 #: Replicas are ranked by in-flight requests in buckets of this size, so that small differences in load do not
@@ -58,6 +60,7 @@ class Replica:
         relay: The address of the node through which the replica is connected, or "" for a direct connection.
         relay_error: Why the last attempt to reach the replica through a relay failed.
         witness_seconds: The smoothed duration of the read barriers in which the replica was a witness.
+        report: What the node has last said about the members.
     """
 
     address: str
@@ -86,11 +89,18 @@ class Replica:
     relay_error: str = ""
     is_late: bool = False
     response_count: int = 0
+    report: MemberReport = field(default_factory=MemberReport)
 
     @property
     def is_prompt_reader(self) -> bool:
         """Whether the replica takes reads, and answers them in time."""
         return self.weight > 0 and not (self.is_late or self.suspect)
+
+    def is_former_member(self, replicas: Iterable[Replica]) -> bool:
+        """Return whether the node was removed or replaced, according to itself and its cluster's `replicas`."""
+        return is_former_member(
+            self.report, (each.report for each in replicas if each.connected and not each.suspect)
+        )
 
     def accepts(self, blobs: Iterable[CarriedBlob]) -> bool:
         """Return whether a vote or commit may carry `blobs` to this replica."""
@@ -162,7 +172,9 @@ class ReplicaTable:
                 if replica.connected:
                     return replica
                 lost = lost or replica
-        return lost or self.replicas.get(self.leader_address)
+        advertised = self.replicas.get(self.leader_address)
+        is_other_node = advertised is not None and advertised.connected and advertised.node_id
+        return lost or (None if is_other_node else advertised)
 
     def leadership(self) -> Leadership:
         """Return the term and the leader's address, or None if no leader is connected.

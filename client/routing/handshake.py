@@ -20,6 +20,13 @@ class Reconnect(EOFError):
     """Ends a session whose handshake must be repeated. The node has not been refused."""
 
 
+class FormerMember(Reconnect):
+    """The node is not a member. The next connection to its address may reach its successor."""
+
+    def __init__(self, node_id: int) -> None:
+        super().__init__(f"node {node_id} is not a member of the cluster")
+
+
 class ClientState(NamedTuple):
     """What the client knows when a node's Welcome arrives.
 

@@ -28,7 +28,8 @@ MAX_UNCHECKED_HOLDS = 256
 
 def list_routes(table: ReplicaTable, replica: Replica) -> list[Route]:
     """Return the routes to `replica` through the nodes that are directly connected, responsive nodes first."""
-    node_id = next((key for key, address in table.members.items() if address == replica.address), replica.node_id)
+    owners = [key for key, address in table.members.items() if address == replica.address]
+    node_id = max(owners, default=replica.node_id)  # a replacement joins before its predecessor is removed
     if not (address := table.members.get(node_id)):
         return []
     relays = [each for each in table.connected() if each is not replica and each.can_relay and not each.relay]

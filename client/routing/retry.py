@@ -118,6 +118,8 @@ def explain_leader(table: ReplicaTable) -> str:
     """Return a message suffix that explains why the leader did not respond, or "" if no problem is known."""
     leader = table.leader()
     if leader is None:
+        if table.leader_id and (other := table.replicas.get(table.leader_address)) is not None:
+            return f": the leader is node {table.leader_id}, but {other.address} leads to node {other.node_id}"
         no_leader = ": the reachable nodes know of no leader" if table.connected() else ""
         return no_leader + _explain_unreachable(table)
     if leader.connected:

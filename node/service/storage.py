@@ -618,7 +618,7 @@ class StorageService(storage_pb2_grpc.StorageServicer):
         welcome.set_back, welcome.common_tid = rolled_back, self._rollback_detector.find_common_tid(seen)
         welcome.epoch = find_epoch(self._engine, welcome.last_tid).id
         welcome.read_only = not has_role(roles, "writer")
-        term, leader = self._driver.term, self._driver.leader
+        announced = self._driver.term, self._driver.leader, self._driver.membership
         session.put(pb.Event(id=request.id, welcome=welcome))
         if hello.looks_out:
             session.is_site_watcher = True
@@ -646,7 +646,7 @@ class StorageService(storage_pb2_grpc.StorageServicer):
             await session.wait_for_capacity()
         # No invalidation is missed: there was no await, so no entry was applied, since the loop's last check.
         self._invalidations.subscribe(session)
-        if (term, leader) != (self._driver.term, self._driver.leader):
+        if announced != (self._driver.term, self._driver.leader, self._driver.membership):
             session.put(pb.Event(leader=self._leader()))
         return True
 

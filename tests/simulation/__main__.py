@@ -26,6 +26,7 @@ from tests.simulation.evidence import EVIDENCE_SCENARIO
 from tests.simulation.faults import KINDS, SCENARIOS
 from tests.simulation.hosting import DATABASES_SCENARIO, FLOOD_SCENARIO
 from tests.simulation.mutants.catalog import BY_NAME, CAUGHT, CAUGHT_FILE, FOCUS, MUTANTS
+from tests.simulation.replacement import REPLACEMENT_SCENARIO
 from tests.simulation.restores import RESTORE_SCENARIO
 from tests.simulation.shrink import describe_run, shrink
 from tests.simulation.simulation import Plan, Result, Simulation
@@ -55,7 +56,16 @@ def main(
         raise typer.BadParameter(f"choose from: {', '.join(BY_NAME)}", param_hint="--mutant")
     plans = RESTORE_SCENARIO, DATABASES_SCENARIO, FLOOD_SCENARIO, WITNESS_SCENARIO, RESERVATION_SCENARIO
     kinds = sorted(
-        [*KINDS, *SCENARIOS, *plans, OUTAGE_SCENARIO, CARRIED_SCENARIO, ZONE_SCENARIO, EVIDENCE_SCENARIO]
+        [
+            *KINDS,
+            *SCENARIOS,
+            *plans,
+            OUTAGE_SCENARIO,
+            REPLACEMENT_SCENARIO,
+            CARRIED_SCENARIO,
+            ZONE_SCENARIO,
+            EVIDENCE_SCENARIO,
+        ]
     )
     if only and not set(only) <= set(kinds):
         raise typer.BadParameter(f"choose from: {', '.join(kinds)}", param_hint="--only")

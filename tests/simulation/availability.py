@@ -8,6 +8,7 @@ stopped. To add a fault, add a row to OUTAGES.
 from __future__ import annotations
 
 import asyncio
+import random
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
@@ -162,11 +163,7 @@ class OutageCheck:
     def run(self, outage: Outage) -> None:
         world = self._world
         rng = world.random("outage")
-        for workload in self._workloads:
-            workload.client.freeze_chance = 0.0  # a frozen client is an exception to the rule
-            workload.client.commit_timeout = rng.choice(COMMIT_TIMEOUT_SECONDS)
-            workload.client.loop.call_soon(workload.client.loop.create_task, self._commit_steadily(workload))
-        world.run(world.now + rng.uniform(1.0, 2.0))
+        self._start_clients(rng)
         leader = self._find_leader()
         term, followers = leader.driver.term, sorted(self._nodes.keys() - {leader.id})
         rng.shuffle(followers)
@@ -192,6 +189,13 @@ class OutageCheck:
         world.run(began + OUTAGE_SECONDS)
         self._await_commits("the fault ended")
         await_health(world, self._nodes.values(), ("healthy",), FORGET_SECONDS)
+
+    def _start_clients(self, rng: random.Random) -> None:
+        for workload in self._workloads:
+            workload.client.freeze_chance = 0.0  # a frozen client is an exception to the rule
+            workload.client.commit_timeout = rng.choice(COMMIT_TIMEOUT_SECONDS)
+            workload.client.loop.call_soon(workload.client.loop.create_task, self._commit_steadily(workload))
+        self._world.run(self._world.now + rng.uniform(1.0, 2.0))
 
     async def _commit_steadily(self, workload: Workload) -> None:
         """Create one object per commit, so that no commit fails with a conflict."""

@@ -28,6 +28,7 @@ class SimDirectStreams:
     def __init__(self, client: str, loop: SimLoop, network: Network, replicas: Replicas) -> None:
         self._open = partial(SimStream, network, client, loop)
         self._network = network
+        self._resolve = partial(network.resolve, client)
         self._table = replicas.table
         self._sessions: dict[str, str] = {}  # the latest session name, by address
         on_connected = replicas.on_connected
@@ -50,7 +51,7 @@ class SimDirectStreams:
 
     async def call(self, send: Send, seconds: float, *, needs_leader: bool = True) -> FlowInput:
         """Send a request on a new stream, and return what `Cluster._run` would pass to the flow."""
-        host: Any = next(each for each in self._network.hosts.values() if each.address == send.address)
+        host: Any = self._resolve(send.address)
         if host.loop is None:
             await asyncio.sleep(self._network.delay())
             return StreamLost(send.address, send.attempt)

@@ -74,6 +74,9 @@ class Network:
         self._world = world
         self._rng = world.random("network")
         self.hosts: dict[int, Host] = {}
+        #: The addresses that name another node than at first, except for the processes in `stale_resolvers`.
+        self.moved_addresses: dict[str, Host] = {}
+        self.stale_resolvers: set[str] = set()
         self.conditions = NetworkConditions()
         self.cuts: set[tuple[str, str]] = set()  # (from, to): "n1", "c2"
         self.snapshot_seconds: dict[str, float] = {}  # approximate seconds per snapshot piece, by receiving node
@@ -182,11 +185,17 @@ class Network:
 
     # ---- streams --------------------------------------------------------------------------------------
 
+    def resolve(self, caller: str, address: str) -> Host | None:
+        """Return the node that a new connection from the process `caller` to `address` reaches."""
+        if address in self.moved_addresses and caller not in self.stale_resolvers:
+            return self.moved_addresses[address]
+        return next((each for each in self.hosts.values() if each.address == address), None)
+
     @asynccontextmanager
     async def dial(self, client: str, loop: SimLoop, path: str | Route) -> AsyncIterator[Any]:
         """Open a client stream to an address, or through a relay. Raises EOFError if the node is unreachable."""
         address = path.relay if isinstance(path, Route) else path
-        host = next((each for each in self.hosts.values() if each.address == address), None)
+        host = self.resolve(client, address)
         if not await self.reaches(client, host):
             raise EOFError(f"cannot connect to {address}")
         assert host is not None

@@ -30,6 +30,7 @@ from tests.simulation.invariants import InvariantChecker
 from tests.simulation.network import Network, NetworkConditions
 from tests.simulation.node import SimNode
 from tests.simulation.operator import Operator
+from tests.simulation.replacement import REPLACEMENT_SCENARIO, REPLACEMENTS, Replacement, ReplacementCheck
 from tests.simulation.resource_limits import ResourceLimits
 from tests.simulation.restores import RESTORE_SCENARIO, RESTORE_SHARE, RestorePlan, Restorer, plan_restore
 from tests.simulation.subscriber import Subscriber
@@ -78,6 +79,7 @@ class Plan:
     has_witnesses: bool = False  # whether the read barriers on direct streams use witnesses
     polls_barriers: bool = False  # whether such clients also run barriers between and during their transactions
     outage: str = ""  # a key of OUTAGES, which replaces the faults and the workload
+    replacement: Replacement | None = None  # replaces the faults and the workload too
     has_leader_zone: bool = False  # whether most nodes have the option --leader-zone
     reports_exits: bool = False  # whether the nodes learn that a peer's process has ended
 
@@ -88,6 +90,9 @@ class Plan:
         if OUTAGE_SCENARIO in only:  # consecutive seeds cover all outages
             outage = list(OUTAGES)[seed % len(OUTAGES)] if isinstance(seed, int) else rng.choice(list(OUTAGES))
             return cls(str(seed), rng.choice((3, 3, 5)), 2, 0.0, 0.1, NetworkConditions(), (), outage=outage)
+        if REPLACEMENT_SCENARIO in only:
+            case = REPLACEMENTS[seed % len(REPLACEMENTS)] if isinstance(seed, int) else rng.choice(REPLACEMENTS)
+            return cls(str(seed), rng.choice((3, 3, 5)), 2, 0.0, 0.1, NetworkConditions(), (), replacement=case)
         if FLOOD_SCENARIO in only:
             # The run is short and slow, so that no database reaches FLOOD_RETENTION by its own entries.
             hosting = HostingPlan(("shop",), has_busy_neighbour=True)
@@ -249,7 +254,7 @@ class Simulation:
         self.limits = ResourceLimits(self.world)
         if plan.hosting is not None and plan.hosting.has_contenders:
             self.limits.is_enabled = False  # with room for only one vote, every joint commit outlasts its turn
-        if plan.outage:
+        if plan.outage or plan.replacement:
             self.limits.is_enabled = self.limits.checks_full_disks = False  # the rule allows deliberate refusals
         new_tenant = partial(
             Tenant, plan, self.world, self.network, list(members.values()), self._is_current_leader
@@ -338,7 +343,11 @@ class Simulation:
             hosting.loop.call_soon(hosting.loop.create_task, hosting.run())
         if plan.outage:
             OutageCheck(world, self.nodes, self.workloads, self.injector).run(OUTAGES[plan.outage])
-        for workload, client in zip(() if plan.outage else self.workloads, self.clients, strict=False):
+        if plan.replacement:
+            check = ReplacementCheck(world, self.nodes, self.workloads, self.injector)
+            check.replace(plan.replacement, self.network, self._new_node)
+        workloads = () if plan.outage or plan.replacement else self.workloads
+        for workload, client in zip(workloads, self.clients, strict=False):
             client.loop.call_soon(client.loop.create_task, workload.run())
             if plan.polls_barriers and isinstance(client, WitnessClient):
                 client.loop.call_soon(client.loop.create_task, client.poll(plan.seconds))

@@ -7,6 +7,7 @@ from dataclasses import replace
 import pytest
 
 from tests.simulation.availability import OUTAGE_SCENARIO, OUTAGES
+from tests.simulation.replacement import REPLACEMENT_SCENARIO, REPLACEMENTS
 from tests.simulation.simulation import Plan, Simulation
 
 
@@ -14,3 +15,8 @@ from tests.simulation.simulation import Plan, Simulation
 def test_commits_resume_or_the_outage_is_reported(outage: str) -> None:
     plan = replace(Plan.draw(outage, [OUTAGE_SCENARIO]), outage=outage)
     assert Simulation(plan).run().failure == ""
+
+
+@pytest.mark.parametrize("seed", range(len(REPLACEMENTS)), ids=map(str, REPLACEMENTS))
+def test_clients_leave_a_replaced_node_that_keeps_running(seed: int) -> None:
+    assert Simulation(Plan.draw(seed, [REPLACEMENT_SCENARIO])).run().failure == ""

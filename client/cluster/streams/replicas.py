@@ -11,7 +11,7 @@ import logging
 import random
 import time
 from collections import deque
-from collections.abc import Callable, Coroutine, Sequence
+from collections.abc import Callable, Collection, Coroutine, Sequence
 from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any
@@ -253,6 +253,8 @@ class Replicas:
         self._read_watcher.recheck()
         for connection in self._watcher_connections():
             connection.check(now)
+        _leave_former_members(self.connections.values())
+        _leave_former_members(self._watcher_connections())
         self._relay_priority.update(now, is_overloaded=stall > LATE_TICK_SECONDS)
         self._check_leader(now, leader)
         self._check_lag(now)
@@ -428,6 +430,10 @@ class Replicas:
         client = self._describe_client(connection)
         handshake.check_identity(client, welcome)
         timeline = handshake.compare_timelines(client, welcome)
+        if connection.replica.is_former_member(self.table.connected()):
+            if not client.other_tids:  # no other node can say who the members are
+                self._dial_members(welcome.leader)
+            raise handshake.FormerMember(welcome.node_id)
         if timeline is not Timeline.SAME:
             self._adopt_timeline(connection, welcome, timeline)
         if timeline is not Timeline.ROLLED_BACK and handshake.is_history_unverifiable(client, welcome):
@@ -624,7 +630,7 @@ class Replicas:
         rose = leader.level > self.limits.level
         self.limits.level = max(self.limits.level, leader.level)
         if sender_id == leader.node_id and leader.members:
-            self._drop_non_members({member.address for member in leader.members})
+            self._drop_unused_addresses({member.address for member in leader.members})
             if leader.term >= self.table.term:
                 self.table.voters = frozenset(each.node_id for each in leader.members if not each.learner)
         if leader.members and leader.term >= self.table.term:
@@ -654,10 +660,10 @@ class Replicas:
                 if address not in self.connections and not self._closed:
                     self._connect(address)
 
-    def _drop_non_members(self, members: set[str]) -> None:
+    def _drop_unused_addresses(self, members: set[str]) -> None:
         """Close the connections to addresses that no longer belong to members.
 
-        Addresses that the user configured stay connected.
+        Addresses that the user configured are kept, because they may lead to a member later.
         """
         for address in sorted(self.connections.keys() - members - set(self.addresses)):
             self._drop(address)
@@ -819,3 +825,14 @@ class Replicas:
         while self.limits.level < level and (left := deadline - clock()) > 0:
             yield Step(None, left)
         return pb.Event(leader=pb.Leader(level=self.limits.level))
+
+
+def _leave_former_members(connections: Collection[Connection]) -> None:
+    """Reconnect each of one site's `connections` whose node was removed or replaced."""
+    replicas = [each.replica for each in connections]
+    for connection, replica in zip(connections, replicas, strict=True):
+        if replica.connected and replica.is_former_member(replicas):
+            log.warning(
+                "node %d at %s is not a member of the cluster; reconnecting", replica.node_id, replica.address
+            )
+            connection.reset()

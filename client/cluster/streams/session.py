@@ -18,6 +18,7 @@ import grpc
 import grpc.aio
 from raftstorage.client.errors import AccessDenied, ClusterError, NoSuchDatabase, ProtocolMismatch, WrongCluster
 from raftstorage.client.routing.balancer import Replica
+from raftstorage.client.routing.members import MemberReport
 from raftstorage.client.routing.payload import NO_PARTS
 from raftstorage.client.routing.relays import (
     RELAY_AFTER_SECONDS,
@@ -112,14 +113,16 @@ class _NullOwner:
 
 
 @asynccontextmanager
-async def dial(address: str | Route, access: Access | None = None) -> AsyncIterator[Stream]:
-    """Open a session stream to the node at `address`.
+async def dial(
+    address: str | Route, access: Access | None = None, is_urgent: Callable[[], bool] = lambda: False
+) -> AsyncIterator[Stream]:
+    """Open a session stream to the node at `address`. See `open_stream` for the result of `is_urgent`.
 
     Raises AccessDenied if either side rejects the other's credentials.
     """
     try:
         parse = pb.EventBatch.FromString
-        async with open_stream(address, SESSION_METHOD, parse, access) as stream:
+        async with open_stream(address, SESSION_METHOD, parse, access, is_urgent=is_urgent()) as stream:
             yield stream
     except grpc.aio.AioRpcError as error:
         if error.code() in ACCESS_DENIED_CODES:
@@ -594,6 +597,7 @@ class Connection:
         self._record_activity()
         self._bytes_moved = (0, 0)
         self.replica.node_id = first.welcome.node_id
+        self.replica.report = MemberReport.from_message(first.welcome.node_id, first.welcome.leader)
         self.replica.applied_tid = first.welcome.last_tid
         self.replica.direct_calls = supported_direct_calls(first.welcome)
         self.replica.connected = True
@@ -619,6 +623,8 @@ class Connection:
     def _receive(self, event: pb.Event) -> None:
         request_id = event.id
         if not request_id or event.WhichOneof("kind") in ("failure", "read_point"):
+            if event.HasField("leader"):
+                self.replica.report = MemberReport.from_message(self.replica.node_id, event.leader)
             self._owner.on_event(self, event)
         entry = self._calls.pop(request_id, None)
         if entry is not None:

@@ -11,6 +11,7 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from raftstorage.client.routing.balancer import Replica
+from raftstorage.client.routing.handshake import FormerMember
 from raftstorage.client.routing.retry import Random
 from raftstorage.client.routing.sites import Site
 from raftstorage.proto import storage_pb2 as pb
@@ -100,6 +101,9 @@ class SiteWatcher:
         return hello
 
     def on_connected(self, connection: Connection, welcome: pb.Welcome) -> None:
+        if connection.replica.is_former_member(each.replica for each in self.connections):
+            self._dial_members(welcome.leader)
+            raise FormerMember(welcome.node_id)
         self._cluster_ids[connection] = welcome.cluster_id
         self.has_transactions |= welcome.last_tid > Z64
         self._update_site(Site(welcome.cluster_id, welcome.leader))

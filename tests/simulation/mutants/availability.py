@@ -37,6 +37,10 @@ def never_uses_a_relay() -> AbstractContextManager[object]:
     return mock.patch("raftstorage.client.routing.relays.MAX_RELAYS_PER_SEARCH", 0)
 
 
+def stays_with_a_replaced_node() -> AbstractContextManager[object]:
+    return mock.patch("raftstorage.client.routing.balancer.is_former_member", lambda own, reports: False)
+
+
 AVAILABILITY_MUTANTS = [
     never_uses_a_relay,
     counts_stalled_voters_as_spare,

@@ -313,6 +313,7 @@ MUTANTS: list[Mutant] = [
     *witnesses.WITNESS_MUTANTS,
     *reservations.RESERVATION_MUTANTS,
     *availability.AVAILABILITY_MUTANTS,
+    availability.stays_with_a_replaced_node,
     *links.LINK_MUTANTS,
     *evidence.EVIDENCE_MUTANTS,
     *zones.ZONE_MUTANTS,

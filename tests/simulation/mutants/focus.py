@@ -17,6 +17,7 @@ from tests.simulation.mutants.reservations import RESERVATION_MUTANTS
 from tests.simulation.mutants.restores import BACKUP_MUTANTS
 from tests.simulation.mutants.witnesses import WITNESS_MUTANTS
 from tests.simulation.mutants.zones import ZONE_MUTANTS
+from tests.simulation.replacement import REPLACEMENT_SCENARIO
 from tests.simulation.restores import RESTORE_SCENARIO
 from tests.simulation.witnesses import WITNESS_SCENARIO
 from tests.simulation.zones import ZONE_SCENARIO
@@ -69,6 +70,7 @@ FOCUS: dict[str, tuple[str, ...]] = {
     **dict.fromkeys((mutant.__name__ for mutant in ZONE_MUTANTS), (ZONE_SCENARIO,)),
     **dict.fromkeys((mutant.__name__ for mutant in RESERVATION_MUTANTS), (RESERVATION_SCENARIO,)),
     **dict.fromkeys((mutant.__name__ for mutant in (*AVAILABILITY_MUTANTS, *LINK_MUTANTS)), (OUTAGE_SCENARIO,)),
+    "stays_with_a_replaced_node": (REPLACEMENT_SCENARIO,),
     **dict.fromkeys((mutant.__name__ for mutant in SLOW_LINK_MUTANTS), (OUTAGE_SCENARIO,)),
     "acknowledges_an_entry_that_is_still_arriving": (EVIDENCE_SCENARIO,),
     "expires_transaction_ids_by_log_index": (FLOOD_SCENARIO,),

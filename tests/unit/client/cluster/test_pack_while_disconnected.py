@@ -146,4 +146,4 @@ def test_a_late_handshake_about_an_older_tid_is_repeated(nodes, open_database):
     welcome.CopyFrom(replicas.limits)
     welcome.common_tid, welcome.packed, welcome.last_tid = b"", packed, packed
     with pytest.raises(EOFError, match="has since passed"):
-        replicas.on_connected(mock.Mock(after_tid=older), welcome)
+        replicas.on_connected(mock.Mock(after_tid=older, replica=replicas.table.leader()), welcome)

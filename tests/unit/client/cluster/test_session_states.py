@@ -14,6 +14,7 @@ from raftstorage.client.cluster.streams.paths import OpenSession
 from raftstorage.client.cluster.streams.session import Connection, Redirect
 from raftstorage.client.errors import AccessDenied, ClusterError, NoSuchDatabase, ProtocolMismatch, WrongCluster
 from raftstorage.client.routing.balancer import Replica
+from raftstorage.client.routing.members import MemberReport
 from raftstorage.client.routing.relays import RELAY_AFTER_SECONDS, RETURN_AFTER_SECONDS
 from raftstorage.client.routing.retry import Call
 from raftstorage.proto import storage_pb2 as pb
@@ -145,7 +146,12 @@ def test_a_handshake_resets_the_state_of_the_previous_stream(net):
     net.start()
     assert (connection.after_tid, connection.partial_oids, connection.is_batching) == (b"12345678", [], False)
     assert replica == Replica(
-        NODE, 1, connected=True, applied_tid=b"87654321", direct_calls={"load_before", "vote", "finish"}
+        NODE,
+        1,
+        connected=True,
+        applied_tid=b"87654321",
+        direct_calls={"load_before", "vote", "finish"},
+        report=MemberReport(1, term=2),
     )
     assert [call[0] for call in net.owner.method_calls] == ["on_connected", "on_event"]
     net.owner.on_event.assert_called_once_with(connection, early)

@@ -183,7 +183,7 @@ class ModelCluster:
         await until(lambda: self._streams and all(stream.is_idle for stream in self._streams), 0)
 
     @asynccontextmanager
-    async def dial(self, address, access=None):
+    async def dial(self, address, **options):
         while not (address == ADDRESSES[self._leader] and self._is_reachable):
             self._is_dialing |= address == ADDRESSES[self._leader]
             self._network_changed.clear()
