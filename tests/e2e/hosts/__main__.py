@@ -16,7 +16,7 @@ from typing import Annotated
 
 import typer
 
-from tests.e2e.hosts import entrance_scenarios, failover, pauses, slow_links  # noqa: F401 - they add scenarios
+from tests.e2e.hosts import entrance_scenarios, failover, pauses, pods, slow_links  # noqa: F401 - add scenarios
 from tests.e2e.hosts.lab import Lab, Layout, Outcome, Runs, find_program
 from tests.e2e.hosts.network import find_skip_reason
 from tests.e2e.hosts.scenarios import SCENARIOS

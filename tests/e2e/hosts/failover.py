@@ -19,6 +19,8 @@ DEFAULT_RUNS = 20
 WRITERS, THINK_SECONDS = 3, 0.01
 #: The targets for a killed leader: the median of the longest commits, and what at most one of them may exceed.
 MAX_MEDIAN_SECONDS, OUTLIER_SECONDS = 0.2, 0.5
+#: The median if the voter with the lowest id is unfit. When only it has the last entry, it campaigns late.
+MAX_UNFIT_MEDIAN_SECONDS = 0.3
 
 
 def wait_until_connected(lab: Lab) -> None:
@@ -47,10 +49,13 @@ def wait_for_commits(lab: Lab, since: float, seconds: float = MAX_PAUSE_SECONDS)
     return commits
 
 
-def time_elections(lab: Lab, name: str, fault: Callable[[str], None]) -> list[float]:
+def time_elections(
+    lab: Lab, name: str, fault: Callable[[str], None], prepare: Callable[[], None] = lambda: None
+) -> list[float]:
     """Apply `fault` to each leader in turn. Add a row with the median, and return each run's longest commit."""
     longest = []
     for _ in range(lab.runs.number or DEFAULT_RUNS):
+        prepare()
         leader = lab.find_leader()
         time.sleep(random.uniform(0.3, 0.4))
         began = time.monotonic()
@@ -79,6 +84,37 @@ def failover_crash(lab):
     outliers = sum(each > OUTLIER_SECONDS * lab.time_scale for each in longest)
     lab.expect(median(longest) <= MAX_MEDIAN_SECONDS * lab.time_scale, f"the median is {median(longest):.2f} s")
     lab.expect(outliers <= 1, f"{outliers} commits took more than {OUTLIER_SECONDS} s")
+
+
+@scenario(measures_pauses=True, has_leader_zone=True)
+def failover_unfit(lab):
+    """The leader is killed many times, and the voter with the lowest id is outside the leader zone."""
+    unfit, runs = lab.nodes[0], lab.runs.number or DEFAULT_RUNS
+
+    def return_to_zone():
+        if lab.find_leader() == unfit:
+            lab.run_command("transfer-leader", "--to", 2)
+
+    def are_logs_equal():
+        return len({lab.read_metric(node, "last_index") for node in lab.nodes}) == 1
+
+    start_writers(lab)
+    longest = time_elections(lab, "killed leader", lambda node: lab.signal(node, signal.SIGKILL), return_to_zone)
+    limit = MAX_UNFIT_MEDIAN_SECONDS * lab.time_scale
+    lab.expect(median(longest) <= limit, f"the median is {median(longest):.2f} s")
+    lab.hosts.kill("writers")  # under load, the unfit voter may rightly win with a longer log
+    wins = 0
+    for _ in range(runs):
+        return_to_zone()
+        lab.wait_until(are_logs_equal, 60, "all logs were equally long")
+        lab.signal(leader := lab.find_leader(), signal.SIGKILL)
+        time.sleep(OUTLIER_SECONDS)
+        lab.wait_until(lab.find_leader, MAX_PAUSE_SECONDS, "a leader was elected")
+        wins += lab.find_leader() == unfit
+        lab.start_node(leader)
+        wait_until_connected(lab)
+    lab.outcome.cells.append(Outcome(f"equal logs: the unfit voter won {wins} of {runs} elections"))
+    lab.expect(not wins, "the unfit voter won")
 
 
 @scenario(measures_pauses=True)

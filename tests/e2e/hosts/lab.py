@@ -32,6 +32,8 @@ from tests.support.certificates import Authority
 
 CLIENTS = ("c1", "c2", "c3")
 OPERATOR, SITE, READ_REPLICA = "op", "site", "replica"
+#: A host without processes, whose address `Hosts.balance` can give to a Service.
+SERVICE = "service"
 PORT, ETCD_CLIENT_PORT, ETCD_PEER_PORT, PROMETHEUS_PORT = 7441, 2379, 2380, 9090
 #: Behind a proxy, a server listens on its usual port plus this number.
 PROXIED_PORT_OFFSET = 10_000
@@ -60,6 +62,7 @@ class Layout:
     has_ext4: bool = False
     has_far_node: bool = False
     has_haproxy: bool = False  # the only balancer, and without the clients of the ways in
+    has_leader_zone: bool = False  # the first node is outside that zone
     has_proxies: bool = False
     has_site: bool = False
     measures_pauses: bool = False  # on the machine's own disk, and without Prometheus and etcd
@@ -120,7 +123,7 @@ class Lab(ExitStack):
         self._pythons = dict(zip(self.nodes, cycle(node_pythons), strict=False))
         self.everyone = (*self.nodes, *CLIENTS)
         outside = (*BALANCERS, *CALLERS.values()) if layout.balancers else ()
-        self.hosts = Hosts((*self.everyone, OPERATOR, SITE, READ_REPLICA, *outside), directory)
+        self.hosts = Hosts((*self.everyone, OPERATOR, SITE, READ_REPLICA, SERVICE, *outside), directory)
         self.entrances, self.runs = Entrances(self.hosts, self.nodes, PORT), runs
         has_peers = has_peers and not (layout.has_entrances or layout.measures_pauses)
         self.addresses = ",".join(f"{node}:{PORT}" for node in self.nodes)
@@ -167,7 +170,7 @@ class Lab(ExitStack):
             "admin": "operator",
         }
         for name, role in roles.items():
-            authority.issue(self.directory / "certs" / name, role, hosts=[name, *BALANCERS, NAME])
+            authority.issue(self.directory / "certs" / name, role, hosts=[name, *BALANCERS, NAME, SERVICE])
         for node in (*self.nodes, READ_REPLICA):
             (self.directory / f"{node}.knobs").write_bytes(bytes(8 * len(KNOBS)))
         for node in self.nodes:
@@ -222,6 +225,8 @@ class Lab(ExitStack):
                 membership = [f"--join={self.addresses}", "--learner", f"--advertise={node}:{PORT}"]
             else:
                 membership = [f"--id={node[1:]}", *(f"--member={e[1:]}={e}:{PORT}" for e in self.nodes)]
+            if self.layout.has_leader_zone:
+                membership += ["--leader-zone=home", f"--zone={'far' if node == self.nodes[0] else 'home'}"]
             self.hosts.spawn(
                 node, node, *limit, self._pythons.get(node, sys.executable), "-m", "raftstorage.node",
                 f"--dir={node}/data", *membership, f"--tls=certs/{node}",

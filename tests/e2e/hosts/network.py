@@ -85,8 +85,8 @@ class Hosts:
     def _namespace(self, host: str) -> str:
         return f"{self._prefix}-{host}"
 
-    def _write_names(self) -> None:
-        lines = ["127.0.0.1 localhost", *(f"{ip} {host}" for host, ip in self.ip.items())]
+    def _write_names(self, renamed: Mapping[str, str] = {}) -> None:
+        lines = ["127.0.0.1 localhost", *(f"{ip} {renamed.get(host, host)}" for host, ip in self.ip.items())]
         (self.directory / "etc/hosts").write_text("\n".join(lines) + "\n")
 
     def replace_names(self, host: str, names: Sequence[tuple[str, str]]) -> None:
@@ -227,6 +227,20 @@ class Hosts:
         self.shell(HUB, f"ip link set dev {host} master far")
         if not for_good:
             self._delayed.add(host)
+
+    def balance(self, caller: str, service: str, backends: Sequence[str]) -> None:
+        """Send each connection from `caller` to the host `service` to a random backend, as kube-proxy does."""
+        targets = ", ".join(f"{number} : {self.ip[each]}" for number, each in enumerate(backends))
+        self.shell(
+            caller,
+            "nft 'add chain ip f service { type nat hook output priority -100; }'\n"
+            f"nft 'add rule ip f service ip daddr {self.ip[service]} "
+            f"dnat to numgen random mod {len(backends)} map {{ {targets} }}'",
+        )
+
+    def swap_names(self, first: str, second: str) -> None:
+        """Make each host's name resolve to the other host. Open connections stay as they are."""
+        self._write_names({first: second, second: first})
 
     def remove_address(self, host: str) -> None:
         self.shell(host, "ip address flush dev eth0")

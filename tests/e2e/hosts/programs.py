@@ -273,17 +273,27 @@ def commit_load(name: str) -> None:
         list(pool.map(write, range(load.writers)))
 
 
+def _time_new_client(number: int) -> float:
+    begin = time.monotonic()
+    with closing(open_database(f"new-{number}", consistency="latest")) as db:
+        with db.transaction() as connection:
+            connection.add(PersistentMapping(count=len(connection.root())))
+        return time.monotonic() - begin
+
+
+def time_new_clients_at(address: str, count: str) -> dict:
+    """Time `count` new clients that know only `address`, until each has committed its first transaction."""
+    os.environ["HOSTS_ADDRESSES"] = address
+    return {"seconds": [_time_new_client(number) for number in range(int(count))]}
+
+
 def time_new_clients(load: str) -> dict:
     """While a load runs, time one new client after the other until it has committed its first transaction."""
     seconds = []
     with ThreadPoolExecutor(1) as pool:
         running = pool.submit(commit_load, load)
         while not running.done():
-            begin = time.monotonic()
-            with closing(open_database(f"new-{len(seconds)}", consistency="latest")) as db:
-                with db.transaction() as connection:
-                    connection.add(PersistentMapping(count=len(connection.root())))
-                seconds.append(time.monotonic() - begin)
+            seconds.append(_time_new_client(len(seconds)))
         running.result()
     return {"seconds": seconds}
 
