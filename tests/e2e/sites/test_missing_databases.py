@@ -129,7 +129,7 @@ def test_a_source_that_cannot_be_read_is_reported_as_unchecked(sites, source, tm
     sites.fill(from_backup=source == "backup")
     sites.backup.rename(tmp_path / "moved")
     sites.primary.kill(0)
-    run("backup", "list", sites.backup, status=1)  # the manual's steps stop here
+    run("backup", "list", sites.backup, status=2)  # the manual's steps stop here
     result, output = sites.promote()
     assert (list(result["databases"]), result["source_checked"]) == (["1"], False)
     assert "could not check whether a database is missing" in output
