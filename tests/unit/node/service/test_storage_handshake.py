@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import grpc
+from raftstorage.node.engine.store.bounded_scan import ScanPaused
 from raftstorage.node.versions import Versions
 from raftstorage.proto import PROTOCOL_VERSION
 from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.tids import previous_tid
 
 from tests.unit.node.engine.commands import feed
 from tests.unit.node.service.harness import run, world
@@ -53,6 +55,24 @@ async def test_a_pack_during_the_catch_up_ends_the_session() -> None:
         reader.changed_since = read_one_and_pack
         await client.send(hello=pb.Hello(protocol_version=PROTOCOL_VERSION, client_id="0" * 32, after_tid=tids[0]))
         assert await client.code() is grpc.StatusCode.UNAVAILABLE
+
+
+@run
+async def test_a_catch_up_continues_after_each_pause() -> None:
+    async with world() as env:
+        writer, client = await hello(env), env.connect()
+        tids = [(await writer.commit(number, number)).committed.tid for number in (1, 2, 3)]
+        reader = env.driver.engine.reader
+        changed_since, position = reader.changed_since, previous_tid(tids[0])
+
+        def mock_removed_transactions(after: bytes, limit: int) -> object:
+            if after < position:
+                raise ScanPaused(position)
+            return changed_since(after, limit)
+
+        reader.changed_since = mock_removed_transactions
+        await client.hello(after_tid=bytes(8))
+        assert [each.tid for each in (await client.event()).invalidations.transactions] == tids
 
 
 @run

@@ -12,6 +12,7 @@ from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
+from raftstorage.node.engine.blob_data import chunk_store
 from raftstorage.node.engine.schema import COPIED_CHUNKS_FORMAT, LINKED_CHUNKS_FORMAT, STATE_KEY, read_state
 from raftstorage.node.engine.store.blob_files import SUFFIX
 from raftstorage.node.engine.types import EngineError
@@ -88,6 +89,16 @@ def node(tmp_path: Path) -> Iterator[Node]:
 
 def blob(engine: RocksEngine, oid: int = 1, tid: int = 1) -> bytes:
     return engine.blobs.load_blob(p64(oid), p64(tid), 0, 1 << 30)[0]
+
+
+@pytest.mark.parametrize("max_single_chunks", [2, 3], ids=["by range", "by key"])
+def test_a_deletion_removes_the_linked_and_copied_chunks_of_one_blob(
+    node: Node, monkeypatch: pytest.MonkeyPatch, max_single_chunks: int
+) -> None:
+    monkeypatch.setattr(chunk_store, "MAX_SINGLY_DELETED_CHUNKS", max_single_chunks)
+    node.feed(*upload(DATA, OTHER), *upload(DATA), *commit(1, with_blob(1)), expire(99))
+    assert [len([*node.engine.state.store.scan(family, b"")]) for family in ("kept", "blobs")] == [2, 1]
+    assert blob(node.engine) == DATA
 
 
 def test_large_chunks_stay_in_the_log_and_outlive_it(node: Node, tmp_path: Path) -> None:
