@@ -98,6 +98,12 @@ def test_application_continues_after_all_nodes_are_rolled_back(
     assert before in eventually(named, "a new timeline id").past
     write(db, nails=98)  # the new timeline id does not disconnect clients
     assert read(other)["nails"] == 98
+
+    def has_one_history() -> bool:
+        first, *others = (cluster.status(i).applied_history for i in range(3))
+        return bool(first.digest) and others == [first, first]
+
+    eventually(has_one_history, "all nodes to report the same applied history")
     for each in (db, other):
         each.close()
 

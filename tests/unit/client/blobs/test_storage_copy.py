@@ -199,10 +199,12 @@ def test_a_repeated_copy_uses_the_same_transaction_id(files: FileStorage) -> Non
         storage = Storage(fake.addresses)
         prepared = [
             [
-                restore._prepare(storage.cluster, each, blob_staging.BlobCopier(storage.cluster, files), b"")
+                restore._prepare(
+                    storage.cluster, each, blob_staging.BlobCopier(storage.cluster, files), b"", previous
+                )
                 for each in files.iterator()
             ]
-            for _ in range(2)
+            for previous in (b"", (1).to_bytes(8))
         ]
         one, other = prepared
         for a, b in zip(one, other, strict=True):

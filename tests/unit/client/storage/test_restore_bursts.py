@@ -1,6 +1,7 @@
 """A copy overlaps the uploads of many transactions, and holds no transaction back during a long upload."""
 
 from contextlib import closing
+from unittest.mock import Mock
 
 import pytest
 import ZODB
@@ -24,14 +25,14 @@ def copy_blobs(tmp_path, monkeypatch):
     monkeypatch.setattr(BlobCarrier, "has_room", lambda carrier, size: False)
     monkeypatch.setattr(restore, "WINDOW_TRANSACTIONS", WINDOW)
 
-    def copy(blobs):
+    def copy(blobs, progress=None):
         source = FileStorage(str(tmp_path / "Data.fs"), blob_dir=str(tmp_path / "blobs"))
         target = ClientStorage(f"embedded:{tmp_path}/target", blob_dir=tmp_path / "cache")
         with closing(ZODB.DB(source)) as db, closing(target):
             for number, data in enumerate(blobs):
                 with db.transaction() as connection:
                     connection.root()[number] = Blob(data)
-            target.copyTransactionsFrom(source)
+            target.copyTransactionsFrom(source, progress=progress)
             assert target.lastTransaction() == source.lastTransaction()
 
     return copy
@@ -68,3 +69,10 @@ def test_the_first_transactions_are_sent_before_a_large_upload(copy_blobs, monke
     large = bytes(blob_staging.BLOB_CHUNK_BYTES + 1)
     copy_blobs([large, b"small", large])
     assert found == [1, 3]  # the first transaction creates the root
+
+
+def test_an_error_before_a_large_upload_stops_the_copy_at_once(copy_blobs):
+    progress = Mock(side_effect=InterruptedError)
+    with pytest.raises(InterruptedError):
+        copy_blobs([b"small", bytes(blob_staging.BLOB_CHUNK_BYTES + 1)], progress)
+    assert progress.call_count == 1
