@@ -20,6 +20,7 @@ from raftstorage.node.membership.join import CALL_TIMEOUT_SECONDS, identify
 from raftstorage.node.membership.members import MembershipManager, NoSuchMember
 from raftstorage.node.peers.clock import ClockReport
 from raftstorage.node.peers.handshake import is_dialable
+from raftstorage.node.process.stalls import record_work
 from raftstorage.node.raft.membership import MembershipError
 from raftstorage.node.raft.types import NotLeader, Role
 from raftstorage.node.replica.driver import Driver, LeadershipLost
@@ -116,6 +117,7 @@ class Verifier:
             while more and now - begun < SLICE_SECONDS:
                 more = verification.step()
                 now = time.perf_counter()
+            record_work(begun, str, "a step of a verification")
             if not more or time.monotonic() - reported >= REPORT_SECONDS:
                 reported = time.monotonic()
                 yield _report(verification, engine.approximate_size()[1], done=not more)
