@@ -175,7 +175,7 @@ class Programs:
             loop.LoopRef: lambda runs_inline=False: SimpleNamespace(release=lambda: None),
             loop.in_loop_thread: lambda runs_inline=False: not isinstance(getcurrent(), SimThread),
             environment: lambda *given: environment(*given, clock=now),  # type: ignore[misc]
-            session.dial: lambda address, access: self.current.dial(address),
+            session.dial: lambda address, **options: self.current.dial(address),
             metrics_module.Metrics: lambda name, registry: shared,
             terminal.echo: lambda line, err=False: self.current.echo(line),
         }
