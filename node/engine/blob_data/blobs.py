@@ -143,7 +143,7 @@ class Blobs:
         return ApplyResult(index, uploaded_bytes=upload.size)
 
     def _replace_upload(self, upload_id: bytes, upload: Upload, changes: list[Change]) -> None:
-        """Write the index entries of an upload id, in place of any that the id has."""
+        """Write the index entries of an upload id, replacing any that the id has."""
         self._remove_upload_id(upload_id, changes)
         self._store_upload(upload_id, upload, changes)
         key = idle_key(upload)

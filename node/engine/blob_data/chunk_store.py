@@ -33,7 +33,7 @@ from raftstorage.proto import BLOB_CHUNK_BYTES, BLOB_FILES_LEVEL, LINKED_BLOBS_L
 #: Smaller chunks are copied into the store, because they do not justify retaining a whole log segment.
 MIN_LINKED_CHUNK_BYTES = 64 << 10
 #: Only a blob with more chunks is deleted by ranges. After each range deletion, the next read sorts all range
-#: deletions in RocksDB's memtable again, so many of them take quadratic time.
+#: deletions in RocksDB's memtable again, which takes quadratic time overall.
 MAX_SINGLY_DELETED_CHUNKS = 64
 
 

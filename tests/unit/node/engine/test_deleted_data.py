@@ -261,7 +261,7 @@ CALLS = (
     commit_new_objects,
     pack_again,
 )
-#: The number of deleted items, and the database that has them. Crossing 5,000 items at once exceeds the budget.
+#: The number of deleted items, and the database that has them. A step over 5,000 items exceeds the budget.
 SIZES = [(5000, 2), (7500, 0), *(pytest.param(60_000, number, marks=pytest.mark.thorough) for number in (0, 2))]
 
 
