@@ -30,7 +30,7 @@ def read_to_end(endpoint: Endpoint, transactions: Iterator[Any], start: bytes, s
     if reached == stop or any(not each.harmless for each in endpoint.list_corruptions()):
         return  # an endpoint that reports damage has read on behind it
     first_unread = start if reached is None else next_tid(reached)
-    where = "at once" if reached is None else f"after transaction {reached.hex()}"
+    where = "immediately" if reached is None else f"after transaction {reached.hex()}"
     problem = f"cannot read all of {endpoint.name}: its iteration ended {where}"
     try:
         unread = _find_transaction(endpoint, first_unread, stop)

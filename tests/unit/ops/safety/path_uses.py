@@ -138,7 +138,7 @@ def _list_transfer_uses():
 
 
 def _use_in_client(option, occupants, others="blob_dir=cache"):
-    program = "root[0].open().close(); root[9] = type(root[0])(b'new'); root._p_jar.transaction_manager.commit()"
+    program = "root[0].open().close(); root[9] = type(root[0])(b'new'); transaction.commit()"
     uri = f"raftstorage+embedded://db?{others}&{option}=PLACE"
     return Use("shell", option, f"--cluster {uri} --command {shlex.quote(program)}", occupants)
 

@@ -159,7 +159,7 @@ def test_foreign_files_survive(use, column, template, tmp_path):
     }
     status, output = run_use(use, tmp_path, tmp_path / (link or "place"))
     print(f"status {status}: {output}")
-    assert not re.search("No such (option|command)|Missing (option|argument)|unexpected extra", output), (
+    assert not re.search("No such (option|command)|Missing (option|argument)|extra arg|Traceback", output), (
         "a bad row"
     )
     assert before
