@@ -40,7 +40,8 @@ _CAUSES = {
     ),
     Delay.DELETION_REFUSED: (
         "the store refuses to delete obsolete files",
-        "allow deletions, or wait until the store's retention period ends",
+        "give the backup's key permission to delete in {location} (s3:DeleteObject on S3), or wait until the "
+        "store's retention period ends. The job logs the store's reason, and tries again daily",
     ),
     Delay.DAMAGE: (
         "files of the backup are missing or corrupt",

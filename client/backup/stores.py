@@ -8,6 +8,7 @@ from contextlib import contextmanager
 from raftstorage.proto.stores import bucket, directory, interface
 from raftstorage.proto.stores.interface import File as File
 from raftstorage.proto.stores.interface import Store as Store
+from raftstorage.proto.stores.settings import BACKUP_VARIABLE_PREFIX
 from transaction.interfaces import TransientError
 
 from ..zodb import POSException
@@ -84,4 +85,4 @@ class DirectoryStore(directory.DirectoryStore):
 
 class BucketStore(bucket.BucketStore):
     purpose = _BACKUP
-    variable_prefix = "RAFTSTORAGE_BACKUP_"
+    variable_prefix = BACKUP_VARIABLE_PREFIX

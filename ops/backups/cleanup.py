@@ -176,7 +176,8 @@ def delete_files(
     if refusal is not None and not is_deletion_refused(archive):
         log.warning(
             "the store refused to delete obsolete backup files (%s). The backup is intact, and later runs try "
-            "again. To free the space, allow deletions or wait until the store's retention period ends",
+            "again. To free the space, give the backup's key permission to delete (s3:DeleteObject on S3), or "
+            "wait until the store's retention period ends",
             refusal,
         )
         with suppress(Refused):  # the store may be read-only

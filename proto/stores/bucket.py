@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import logging
+import math
 import os
 import re
 import tempfile
@@ -32,7 +33,15 @@ from .interface import (
     Unavailable,
     Writer,
 )
-from .settings import find_bucket_region, merge_variables, read_overrides, use_environment
+from .settings import (
+    BACKUP_VARIABLE_PREFIX,
+    find_bucket_region,
+    is_conditional_put_disabled,
+    merge_variables,
+    read_overrides,
+    use_environment,
+)
+from .validation import SettingsCheck
 
 log = logging.getLogger(__name__)
 P = ParamSpec("P")
@@ -50,8 +59,12 @@ SIGNAL_CHECK_SECONDS = 0.2
 #: because readers need only the first manifest, and a bucket that refuses deletions accumulates millions of
 #: manifests.
 MAX_BUFFERED_FILES, MAX_BUFFERED_TOP_LEVEL_FILES = 50_000, 50
+#: A listing is read this far to reach a prefix, before another listing starts there. A page has 1,000 names.
+MAX_SKIPPED_FILES = 900
 #: The start and the end of the name of a file in TMPDIR that waits for its upload.
 _TEMPORARY_PREFIX, _TEMPORARY_SUFFIX = "raftstorage-upload-", ".partial"
+#: A file that never exists. Reading it shows whether the store responds.
+_PROBE_NAME = "raftstorage-probe"
 #: Advice for missing credentials, by URL scheme.
 _CREDENTIAL_HINTS = {
     "s3": "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or run `aws configure export-credentials --format env`",
@@ -70,8 +83,8 @@ _METADATA_PATHS = ("/latest/api/token", "/latest/meta-data/", "/computeMetadata/
 _TRANSIENT_CLIENT_ERRORS = ("code: 408", "code: 429", "RequestTimeout<")
 #: Error codes of S3 and Azure for reading an object that is in an archive storage class.
 _ARCHIVED = re.compile(r"InvalidObjectState|BlobArchived|BlobBeingRehydrated")
-#: A failed deletion is reported inside a successful response: by S3 with an error code, by Azure with a status.
-_FAILED_DELETION = re.compile(r"(?:DeleteObjects|Bulk delete) request failed for key .*\(code: (\w+)\)", re.DOTALL)
+#: Azure reports the status of a failed deletion inside a successful response.
+_FAILED_DELETION = re.compile(r"Bulk delete request failed for key .*\(code: (\w+)\)", re.DOTALL)
 _TRANSIENT_STATUS = re.compile(r"408|429|5\d\d")
 _TRANSIENT_CODES = ("InternalError", "ServiceUnavailable", "SlowDown", "OperationAborted", "RequestTimeout")
 #: Matches the errors of requests that the network or the store has failed, unlike errors that arise locally.
@@ -79,8 +92,12 @@ _FAILED_REQUEST = re.compile(r"HTTP error|Server returned|request failed for key
 #: Matches transient errors that only an object store gives. A proxy in front of a wrong endpoint sends a bare 5xx.
 _FROM_STORE = re.compile(rf"<Code>(?:{'|'.join(_TRANSIENT_CODES)}|ServerBusy)<|status code: 429|response body")
 _SINGLE_WRITER_ADVICE = (
-    "Make sure that only one backup or prune command writes to this location at a time, and set "
-    "AWS_CONDITIONAL_PUT=disabled"
+    f"Set {BACKUP_VARIABLE_PREFIX}AWS_CONDITIONAL_PUT=disabled, and let only the nodes, or one backup or prune "
+    "command at a time, write to this location"
+)
+_SLOW_LISTING_WARNING = (
+    "the store responds, but lists its files slowly. Waiting for it. If the bucket is versioned, add a lifecycle "
+    "rule that removes delete markers (docs/operations/object-stores.md, Lifecycle rules)"
 )
 #: Extract a store's XML or JSON error message, and the operating system's connection error.
 _STORE_MESSAGE = re.compile(r'<Code>(.*?)</Code>\s*<Message>(.*?)</Message>|"message": *"([^"]+)"', re.DOTALL)
@@ -120,6 +137,9 @@ class BucketStore:
         is_metadata_disabled = variables.get("AWS_EC2_METADATA_DISABLED", "").lower() == "true"
         if scheme == "s3" and is_metadata_disabled and not any(map(variables.get, _CREDENTIAL_VARIABLES)):
             raise self.purpose.error(f"{self.name}: {self._no_credentials_message}")
+        self._settings = SettingsCheck(scheme, self.variable_prefix)
+        if mistake := self._settings.find_error():
+            raise self.purpose.error(f"{self.name}: {mistake}")
         try:
             import obstore
         except ImportError:
@@ -127,20 +147,28 @@ class BucketStore:
                 missing_extra_message(f"{self.name}: a {self.purpose.noun} in an object store", "backup")
             ) from None
         self._obstore = obstore
-        self._is_single_writer = scheme == "s3" and variables.get("AWS_CONDITIONAL_PUT", "").strip() == "disabled"
+        self._is_single_writer = is_conditional_put_disabled(self.name, self.variable_prefix)
         self._has_conditional_put = False  # set once the first `create` has confirmed support
         self._has_removed_partial_files = False
-        self._config: dict[str, Any] = {}
+        # Files are deleted one by one. Some stores lack DeleteObjects, or deny it to a key that may delete.
+        self._config: dict[str, Any] = {"disable_bulk_delete": True} if scheme == "s3" else {}
         # S3 requires a checksum for every upload to a bucket with a default Object Lock retention.
         if scheme == "s3" and variables.get("AWS_REQUEST_CHECKSUM_CALCULATION", "").lower() != "when_required":
             self._config["checksum_algorithm"] = "sha256"
-        self._allows_http = any(variables.get(name, "").startswith("http://") for name in _ENDPOINTS)
+        self._allows_http = any(variables.get(name, "").lower().startswith("http://") for name in _ENDPOINTS)
         self._url = f"{scheme}://{'/'.join([names[0], *map(quote, names[1:])])}"
         self._retry_policy = retry_policy
         self._health = retries.get_health(
             (scheme, names[0], self.variable_prefix, *map(variables.get, _ENDPOINTS))
         )
         self._create_clients()
+        if warning := self._settings.find_warning(names[0]):
+            self._warn_once(warning)
+
+    def _warn_once(self, warning: str) -> None:
+        if warning not in self._health.warnings:
+            self._health.warnings.add(warning)
+            log.warning("warning: %s: %s", self.name, warning)
 
     def _create_clients(self) -> None:
         from obstore.store import from_url
@@ -156,13 +184,15 @@ class BucketStore:
                 )
 
         try:
-            self._long_timeout_store = self._short_timeout_store = create(
+            self._listing_store = self._long_timeout_store = self._short_timeout_store = create(
                 *(self._retry_policy or retries.SHORT_RETRY_POLICY)
             )
             if not self._retry_policy:
-                self._long_timeout_store = create(*retries.RETRY_POLICY, backoff=retries.create_backoff_config())
+                policy, backoff = retries.RETRY_POLICY, retries.create_backoff_config()
+                self._long_timeout_store = create(*policy, backoff=backoff)
+                self._listing_store = create(retries.LISTING_TIMEOUT_SECONDS, *policy[1:], backoff=backoff)
         except Exception as error:  # obstore raises its own exception classes and ValueError
-            reason = _reason(str(error))
+            reason = self._settings.add_advice(_reason(str(error)))
             if "external_account" in reason:
                 reason = (
                     "Google credentials of type external_account (workload identity federation) are not "
@@ -238,15 +268,22 @@ class BucketStore:
         with self._errors(name):
             try:
                 upload()
-            except FileNotFoundError:
-                if self._retry(lambda: _call(self._obstore.head, self._store, name))["size"] != size:
-                    raise
+            except FileNotFoundError as error:
+                found = self.stat(name)
+                if found is None or found.size != size:  # at its quota, Garage discards a multipart upload
+                    raise self.purpose.missing(
+                        f"{self.name}/{name} is missing after its upload. Check that the bucket exists, and has "
+                        "not reached its quota"
+                    ) from error
 
     def create(self, name: str, data: bytes) -> None:
         if self._has_conditional_put:
             self._put_if_absent(self._long_timeout_store, name, data)
         elif self._is_single_writer and not self.purpose.allows_single_writer:
-            raise self._no_conditional_put("AWS_CONDITIONAL_PUT=disabled is set")
+            raise self._no_conditional_put(
+                "AWS_CONDITIONAL_PUT=disabled is set",
+                f"If only the backup needs that, set {BACKUP_VARIABLE_PREFIX}AWS_CONDITIONAL_PUT instead",
+            )
         elif self.stat(name) is not None:
             raise self.purpose.exists(f"{self.name}/{name} already exists")
         elif self._is_single_writer:
@@ -270,7 +307,10 @@ class BucketStore:
                 raise
             log.debug("the next write repeats the probe for conditional PUT: %s", error)
         else:
-            raise self._no_conditional_put("it overwrote an existing object")
+            raise self._no_conditional_put(
+                "it overwrote an existing object, as Ceph does in a bucket with versioning or Object Lock",
+                "Use a bucket that has never had versioning, or another store",
+            )
 
     def _put_if_absent(self, store: Any, name: str, data: bytes) -> None:
         for attempt in range(MAX_CONFLICT_ATTEMPTS):
@@ -298,8 +338,8 @@ class BucketStore:
                     raise
                 raise self._no_conditional_put(_reason(text)) from error
 
-    def _no_conditional_put(self, reason: str) -> StoreError:
-        advice = _SINGLE_WRITER_ADVICE if self.purpose.allows_single_writer else "Use a store that supports it"
+    def _no_conditional_put(self, reason: str, alternative: str = "Use a store that supports it") -> StoreError:
+        advice = _SINGLE_WRITER_ADVICE if self.purpose.allows_single_writer else alternative
         return self.purpose.error(
             f"cannot use {self.name} as a {self.purpose.noun}: the store does not support conditional PUT "
             f"(If-None-Match), which keeps two writers apart ({reason}). {advice}"
@@ -354,6 +394,13 @@ class BucketStore:
                 if _status(text) == HTTPStatus.REQUESTED_RANGE_NOT_SATISFIABLE or "Wanted range starting" in text:
                     return b""
                 raise
+            except self._obstore.exceptions.PermissionDeniedError as error:
+                if not (self.name.startswith("s3:") and "<Code>AccessDenied<" in str(error)):
+                    raise
+                raise self.purpose.refused(
+                    f"{self.name}/{name}: {_reason(str(error))}. The key needs s3:GetObject, and s3:ListBucket "
+                    "without a prefix condition, or the store may deny the read of a missing file"
+                ) from error
 
     def stream(self, name: str) -> Iterator[bytes]:
         """Yield the file in chunks, with one request per chunk.
@@ -384,11 +431,14 @@ class BucketStore:
 
         def read_start(offset: str | None = None) -> tuple[list[File], Iterator[File]]:
             listing = self._list(directory, offset)
-            return list(islice(listing, limit)), listing
+            found = more = list(islice(listing, limit))
+            while len(more) == limit and found[-1].name < prefix and len(found) < MAX_SKIPPED_FILES:
+                found = found + (more := list(islice(listing, limit)))
+            return found, listing
 
         with self._errors(directory):
             found, rest = self._retry(read_start)
-            if len(found) == limit:
+            if found and len(found) % limit == 0:  # the listing may have more files
                 is_sorted = all(first.name < second.name for first, second in pairwise(found))
                 if is_sorted and found[-1].name < prefix:  # skip the files before the prefix
                     found, rest = self._retry(lambda: read_start(prefix[:-1]))
@@ -414,14 +464,36 @@ class BucketStore:
         """List everything below `directory`, in the store's order. Some stores ignore `offset`."""
 
         def start_listing() -> tuple[Any, Any]:
-            pages = self._obstore.list(self._store, directory or None, offset=offset)
+            pages = self._obstore.list(self._listing_store, directory or None, offset=offset)
             return pages, next(pages, None)
 
-        pages, page = self._read_in_region(start_listing)
+        pages, page = self._wait_for_listing(lambda: self._read_in_region(start_listing))
         while page:
             self._health.record_response()
             yield from map(_file, page)
-            page = _call(next, pages, None)
+            page = self._wait_for_listing(lambda: next(pages, None))
+
+    def _wait_for_listing(self, request: Callable[[], T]) -> T:
+        """Make a request of a listing, and wait for as long as the store responds to cheap requests."""
+        if self._retry_policy:
+            return _call(request)
+        if not self._health.is_working:
+            self._require_response()
+        result = _start_call(request)
+        while not _wait_for_call(result, retries.LISTING_CHECK_SECONDS):
+            self._require_response()
+            if not result.done():
+                self._warn_once(_SLOW_LISTING_WARNING)
+        return result.result()
+
+    def _require_response(self) -> None:
+        """Raise obstore's error unless the store responds to a read. Unlike HEAD, GET gives an error's reason."""
+        try:
+            self._read_in_region(lambda: self._obstore.get_range(self._store, _PROBE_NAME, start=0, length=1))
+        except (self._obstore.exceptions.BaseError, OSError) as error:
+            if not _is_client_error(str(error)):  # a key may be allowed to list, but not to read a missing file
+                raise
+        self._health.record_success()
 
     def _stream_sorted(self, listing: Iterator[File], prefix: str, latest: str) -> Iterator[File]:
         """Continue a sorted listing after the name `latest`, and resume it after a transient error."""
@@ -449,7 +521,10 @@ class BucketStore:
                 listing, resumed_at = self._list(prefix.rpartition("/")[0], latest), latest
 
     def _list_top_level(self) -> Any:
-        return self._read(lambda: self._obstore.list_with_delimiter(self._store))
+        def request() -> Any:
+            return self._read_in_region(lambda: self._obstore.list_with_delimiter(self._listing_store))
+
+        return self._retry(lambda: self._wait_for_listing(request))
 
     def names(self) -> list[str]:
         with self._errors(""):
@@ -461,7 +536,12 @@ class BucketStore:
     def remove(self, name: str) -> None:
         backoff = retries.Backoff(self._health, retries.DELETION_RETRY_SECONDS)
         with suppress(Missing), self._errors(name):
-            self._retry(lambda: _call(self._obstore.delete, self._short_timeout_store, name), backoff)
+            try:
+                self._retry(lambda: _call(self._obstore.delete, self._short_timeout_store, name), backoff)
+            except self._obstore.exceptions.GenericError as error:
+                if _status(str(error)) not in (HTTPStatus.METHOD_NOT_ALLOWED, HTTPStatus.NOT_IMPLEMENTED):
+                    raise
+                raise self.purpose.refused(f"{self.name}/{name}: {_reason(str(error))}") from error
 
     def remove_partial_files(self) -> None:
         """Delete abandoned files in TMPDIR. Only the bucket's lifecycle rules remove incomplete uploads."""
@@ -491,18 +571,26 @@ class BucketStore:
             yield
         except (self._obstore.exceptions.BaseError, OSError) as error:
             raise self._translate(error, f"{self.name}/{name}".rstrip("/")) from error
+        except BaseException as error:
+            if type(error).__name__ != "PanicException":  # this class cannot be imported
+                raise
+            raise self.purpose.error(
+                f"{self.name}: the object store client failed ({error}). Check the environment variables with "
+                "the store's endpoints, region and credentials"
+            ) from error
 
     def _translate(self, error: Exception, where: str) -> StoreError:
         text, exceptions = str(error), self._obstore.exceptions
         if isinstance(error, FileNotFoundError) and "NoSuchBucket" not in text:
             return self.purpose.missing(f"{where} is missing")
         status, reason = _status(text), _reason(text)
-        is_permanent = 400 <= status < 500 and not any(word in text for word in _TRANSIENT_CLIENT_ERRORS)
-        is_permanent |= status == HTTPStatus.NOT_IMPLEMENTED
+        is_permanent = _is_client_error(text) or status == HTTPStatus.NOT_IMPLEMENTED
         if any(path in text for path in _METADATA_PATHS):
             return (self.purpose.error if is_permanent else self.purpose.unavailable)(
                 f"{where}: {self._no_credentials_message}"
             )
+        if "<Code>NoSuchKey<" in text:  # the store has taken a listing for the read of a file
+            return self.purpose.error(f"{where}: {reason.rstrip('.')}. {self._settings.describe_endpoint_rule()}")
         if _ARCHIVED.search(text):
             return self.purpose.archived(
                 f"{where} cannot be read: it is in an archive storage class ({reason}). Move it back to an "
@@ -514,7 +602,7 @@ class BucketStore:
                 "it, set SSL_CERT_FILE to the path of the CA's certificate"
             )
         if deletion := _FAILED_DELETION.search(text):
-            is_transient = deletion[1] in _TRANSIENT_CODES or bool(_TRANSIENT_STATUS.fullmatch(deletion[1]))
+            is_transient = bool(_TRANSIENT_STATUS.fullmatch(deletion[1]))
             return (self.purpose.unavailable if is_transient else self.purpose.refused)(f"{where}: {reason}")
         if status in (HTTPStatus.BAD_REQUEST, HTTPStatus.NOT_IMPLEMENTED) and "checksum" in reason.lower():
             return self.purpose.error(
@@ -554,19 +642,32 @@ def _call(request: Callable[P, T], *args: P.args, **kwargs: P.kwargs) -> T:
     """
     if threading.current_thread() is not threading.main_thread():
         return request(*args, **kwargs)
+    result = _start_call(lambda: request(*args, **kwargs))
+    _wait_for_call(result, math.inf)
+    return result.result()
+
+
+def _start_call(request: Callable[[], T]) -> Future[T]:
     result: Future[T] = Future()
 
     def run() -> None:
         try:
-            result.set_result(request(*args, **kwargs))
+            result.set_result(request())
         except BaseException as error:
             result.set_exception(error)
 
     threading.Thread(target=run, name="raftstorage-object-store", daemon=True).start()
+    return result
+
+
+def _wait_for_call(result: Future[T], seconds: float) -> bool:
+    """Return whether a call has ended within about `seconds`."""
+    deadline = time.monotonic() + seconds
     # A signal does not interrupt a wait that begins just after it, or if another thread has received it.
     while not wait([result], SIGNAL_CHECK_SECONDS).done:
-        pass
-    return result.result()
+        if time.monotonic() >= deadline:
+            return False
+    return True
 
 
 def _file(metadata: Any) -> File:
@@ -588,6 +689,11 @@ def _status(text: str) -> int:
     """Return the HTTP status in an obstore error message, or 0 if there was no response."""
     found = re.search(r"status code: (\d{3})", text)
     return int(found[1]) if found else 0
+
+
+def _is_client_error(text: str) -> bool:
+    """Return whether an obstore error message has a 4xx status that a retry would not change."""
+    return 400 <= _status(text) < 500 and not any(word in text for word in _TRANSIENT_CLIENT_ERRORS)
 
 
 def _reason(text: str) -> str:

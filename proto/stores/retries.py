@@ -3,6 +3,9 @@
 A request to a bucket that is known to work is retried until RETRY_POLICY's time is up. A request to any other
 bucket fails within seconds, because the endpoint may be wrong, or because the job has just waited in vain.
 
+A listing's duration says nothing about that, because a versioned bucket may scan millions of delete markers for
+one page. A cheap request decides whether the bucket works, before a listing and while the listing is awaited.
+
 obstore retries most errors itself, and only obstore can repeat a part of a streamed upload. `Backoff` is for the
 rest: a reset during a conditional PUT or a deletion, an interrupted listing, and an error inside a status 200.
 """
@@ -21,6 +24,8 @@ from functools import cache
 #: be less than the silence for which a node kills a job.
 RETRY_POLICY = (120, 150, 10_000)
 SHORT_RETRY_POLICY = (15, 15, 3)
+#: The request timeout for a page of a listing, and the interval of the cheap requests during that time.
+LISTING_TIMEOUT_SECONDS, LISTING_CHECK_SECONDS = 3600.0, 10.0
 #: A deletion is retried only briefly. See `Store.remove`.
 DELETION_RETRY_SECONDS = 5.0
 #: Each pause is random, between the minimum and BACKOFF_FACTOR times the previous pause. With a factor of 2, the
@@ -34,6 +39,8 @@ class Health:
     def __init__(self) -> None:
         self._has_responded = False
         self._down_until = -math.inf
+        #: The warnings about the bucket that have been logged.
+        self.warnings: set[str] = set()
 
     @property
     def is_working(self) -> bool:

@@ -13,11 +13,13 @@ from http.client import HTTPException
 from itertools import chain
 
 REGION_TIMEOUT_SECONDS = 15
-_PROVIDER_PREFIXES = {"s3": "AWS_", "gs": "GOOGLE_", "az": "AZURE_"}
+#: The `BucketStore.variable_prefix` of backups.
+BACKUP_VARIABLE_PREFIX = "RAFTSTORAGE_BACKUP_"
+PROVIDER_PREFIXES = {"s3": "AWS_", "gs": "GOOGLE_", "az": "AZURE_"}
 #: The variables that configure the connection to any provider.
 _CONNECTION_VARIABLE = re.compile(r"SSL_CERT_(FILE|DIR)|(?i:(https?|all|no)_proxy)")
-#: Settings with several names, in order of precedence.
-_SYNONYMS = (("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"), ("AWS_REGION", "AWS_DEFAULT_REGION"))
+#: The names of the endpoint and of the region, in order of precedence.
+SYNONYMS = (("AWS_ENDPOINT_URL_S3", "AWS_ENDPOINT_URL", "AWS_ENDPOINT"), ("AWS_REGION", "AWS_DEFAULT_REGION"))
 #: An Azure identity needs one of these variables, which selects no kind of credentials unless it stands alone.
 _AZURE_CLIENT_IDS = ("AZURE_CLIENT_ID", "AZURE_STORAGE_CLIENT_ID")
 #: The variables that select each kind of credentials.
@@ -56,20 +58,31 @@ def read_overrides(scheme: str, prefix: str) -> dict[str, str]:
     found = {
         name: value
         for name, value in prefixed.items()
-        if name.startswith(_PROVIDER_PREFIXES[scheme]) or _CONNECTION_VARIABLE.fullmatch(name)
+        if name.startswith(PROVIDER_PREFIXES[scheme]) or _CONNECTION_VARIABLE.fullmatch(name)
     }
-    for names in _SYNONYMS:
+    for names in SYNONYMS:
         if values := [found.pop(name) for name in names if name in found]:
             found[names[-1]] = values[0]
     return found
 
 
 def merge_variables(overrides: Mapping[str, str]) -> dict[str, str]:
-    """Return the environment with `overrides`, and without the variables that would outrank or mix with them."""
-    rivals = {name for names in _SYNONYMS if overrides.keys() & names for name in names}
+    """Return the environment with `overrides`, and without the variables that would outrank or mix with them.
+
+    A provider's variables lose their final line break, which a value from a file or a Kubernetes Secret often has.
+    """
+    rivals = {name for names in SYNONYMS if overrides.keys() & names for name in names}
     if own := next((kind for kind in _CREDENTIAL_KINDS if overrides.keys() & kind), None):
         rivals |= set(chain(*_CREDENTIAL_KINDS, _CREDENTIAL_SWITCHES)).difference(own, _AZURE_CLIENT_IDS)
-    return {name: value for name, value in os.environ.items() if name not in rivals} | dict(overrides)
+    merged = {name: value for name, value in os.environ.items() if name not in rivals} | dict(overrides)
+    providers = tuple(PROVIDER_PREFIXES.values())
+    return {name: value.rstrip("\r\n") if name.startswith(providers) else value for name, value in merged.items()}
+
+
+def is_conditional_put_disabled(location: str, prefix: str) -> bool:
+    """Return whether the operator has turned off conditional PUT, so that `location` allows only one writer."""
+    variables = merge_variables(read_overrides("s3", prefix))
+    return location.startswith("s3:") and variables.get("AWS_CONDITIONAL_PUT", "").strip() == "disabled"
 
 
 @contextmanager

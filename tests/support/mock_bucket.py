@@ -7,12 +7,13 @@ the delay and not the store. It has no multipart uploads, and checks no signatur
 from __future__ import annotations
 
 import asyncio
+import math
 import re
 import threading
 import time
 from bisect import bisect_left, bisect_right, insort
 from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from email.utils import formatdate
 from urllib.parse import parse_qsl, unquote, urlsplit
@@ -21,6 +22,7 @@ from urllib.parse import parse_qsl, unquote, urlsplit
 _OTHER_FIELDS = f"<ETag>&quot;{0:032}&quot;</ETag><StorageClass>STANDARD</StorageClass>"
 
 Response = tuple[int, bytes, str]  # the status, the body and further header lines
+_DENIED = 403, b"<Error><Code>AccessDenied</Code><Message>Access Denied</Message></Error>", ""
 
 
 class Bucket:
@@ -40,6 +42,16 @@ class Bucket:
         self.locked_seconds = 0.0
         #: The files under a legal hold, which the bucket refuses to delete.
         self.held: set[str] = set()
+        #: The accepted uploads of each file, all of which a versioned bucket would keep.
+        self.versions: Counter[str] = Counter()
+        #: A larger upload is rejected, as by a proxy.
+        self.max_upload_bytes = math.inf
+        #: Overwrite despite If-None-Match, like Garage, and like Ceph in a versioned bucket.
+        self.ignores_conditions = False
+        #: Answer 403 for a missing file, like Ceph if s3:ListBucket has a prefix condition.
+        self.denies_missing_files = False
+        #: Listings wait while this returns True, like those of MinIO behind many delete markers.
+        self.is_listing_delayed: Callable[[], bool] = lambda: False
 
     def put(self, name: str, data: bytes, modified: float | None = None) -> None:
         if name not in self.files:
@@ -60,9 +72,11 @@ class Bucket:
                 self.requests, self.in_flight = self.requests + 1, self.in_flight + 1
                 self.most_in_flight = max(self.most_in_flight, self.in_flight)
                 await asyncio.sleep(self._delay)
+                while "list-type" in target and self.is_listing_delayed():  # noqa: ASYNC110
+                    await asyncio.sleep(0.01)
                 self.in_flight -= 1
                 status, data, more = self._respond(method, target, headers, body)
-                kind = "LIST" if "list-type" in target else "DELETE" if "?delete" in target else method
+                kind = "LIST" if "list-type" in target else method
                 self.counts.update({kind: 1, "up": len(body), "down": 0 if method == "HEAD" else len(data)})
                 if kind == "GET":
                     self.downloads[urlsplit(target).path.split("/", 2)[2]] += len(data)
@@ -73,20 +87,26 @@ class Bucket:
     def _respond(self, method: str, target: str, headers: dict[str, str], body: bytes) -> Response:
         path, _, query = target.partition("?")
         name = unquote(path).lstrip("/").partition("/")[2]
+        if "list-type" in query and name:  # the endpoint includes a bucket
+            return 404, b"<Error><Code>NoSuchKey</Code></Error>", ""
         if "list-type" in query:
             return 200, self._list(dict(parse_qsl(query))).encode(), ""
         if method == "PUT":
-            if "if-none-match" in headers and name in self.files:
+            if "if-none-match" in headers and name in self.files and not self.ignores_conditions:
                 return 412, b"", ""
+            if len(body) > self.max_upload_bytes:
+                return 413, b"", ""
+            self.versions[name] += 1
             self.put(name, body)
             return 200, b"", ""
         if method == "POST" and query.startswith("delete"):
-            rows = "".join(map(self._delete, re.findall("<Key>(.*?)</Key>", body.decode())))
-            return 200, f"<DeleteResult>{rows}</DeleteResult>".encode(), ""
+            return _DENIED  # Ceph denies DeleteObjects to a key that has s3:DeleteObject on BUCKET/*
+        if method == "DELETE":
+            return self._delete(name)
         if method not in ("GET", "HEAD"):
             return 501, b"", ""
         if name not in self.files:
-            return 404, b"", ""
+            return _DENIED if self.denies_missing_files else (404, b"", "")
         data, modified = self.files[name]
         more = f"Last-Modified: {formatdate(modified, usegmt=True)}\r\n"
         if not (wanted := re.fullmatch(r"bytes=(\d+)-(\d+)", headers.get("range", ""))):
@@ -96,12 +116,12 @@ class Bucket:
             return 416, b"", ""
         return 206, data[start : last + 1], f"{more}Content-Range: bytes {start}-{last}/{len(data)}\r\n"
 
-    def _delete(self, name: str) -> str:
+    def _delete(self, name: str) -> Response:
         is_locked = name in self.files and 0 <= time.time() - self.files[name][1] < self.locked_seconds
         if is_locked or name in self.held:
-            return f"<Error><Key>{name}</Key><Code>AccessDenied</Code><Message>Access Denied</Message></Error>"
+            return _DENIED
         self.remove(name)
-        return f"<Deleted><Key>{name}</Key></Deleted>"
+        return 204, b"", ""
 
     def _list(self, query: dict[str, str]) -> str:
         prefix, after = query.get("prefix", ""), query.get("continuation-token") or query.get("start-after", "")

@@ -41,6 +41,7 @@ def list_all(store):
 
 
 def buffer_at_most(monkeypatch, files):
+    monkeypatch.setattr(object_store, "MAX_SKIPPED_FILES", files)
     monkeypatch.setattr(object_store, "MAX_BUFFERED_FILES", files)
     monkeypatch.setattr(object_store, "MAX_BUFFERED_TOP_LEVEL_FILES", files)
 
@@ -159,14 +160,12 @@ def test_archived_file_exists_but_cannot_be_read(s3, bucket, refusal):
         store.read("segment", 0, 4)
 
 
-@pytest.mark.parametrize(("code", "expected"), [("AccessDenied", Refused), ("InternalError", Unavailable)])
-def test_failed_deletion_inside_a_200_response(s3, bucket, code, expected):
-    error = f"<Error><Key>old</Key><Code>{code}</Code><Message>Not deleted</Message></Error>"
-    responses = {
-        "POST": Fault(200, body=f"<DeleteResult>{error}</DeleteResult>"),
-        "DELETE": Fault(403 if expected is Refused else 409, code),  # what older versions of obstore send
-    }
-    s3.choose_fault = lambda request: responses.get(request.method)
+@pytest.mark.parametrize(
+    ("status", "code", "expected"),
+    [(403, "AccessDenied", Refused), (405, "MethodNotAllowed", Refused), (409, "InternalError", Unavailable)],
+)
+def test_a_failed_deletion_is_a_refusal_or_an_outage(s3, bucket, status, code, expected):
+    s3.choose_fault = lambda request: Fault(status, code) if request.method == "DELETE" else None
     with pytest.raises(expected, match=code):
         open_store(bucket).remove("old")
 

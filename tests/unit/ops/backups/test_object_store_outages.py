@@ -124,7 +124,7 @@ def test_a_later_page_of_the_first_listing_outlasts_an_outage(rapid_short_retrie
         (FAULTS["503 from a proxy"], SHORT_ATTEMPTS),
         (FAULTS["reset"], SHORT_ATTEMPTS),
         (Fault(200, body="<html>a web site"), 1),
-        (Fault(403, "InvalidAccessKeyId"), 1),
+        (Fault(403, "InvalidAccessKeyId"), 2),
     ],
 )
 def test_a_wrong_endpoint_or_credential_fails_quickly(s3, bucket, fault, attempts):

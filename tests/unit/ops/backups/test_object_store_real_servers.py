@@ -113,6 +113,7 @@ def test_store_operations(location, monkeypatch, caplog):
     assert "conditional" not in caplog.text
     for limit in (100, 2):
         monkeypatch.setattr(object_store, "MAX_BUFFERED_FILES", limit)
+        monkeypatch.setattr(object_store, "MAX_SKIPPED_FILES", limit)
         monkeypatch.setattr(object_store, "MAX_BUFFERED_TOP_LEVEL_FILES", limit)
         assert [
             file.name for prefix in ("BACKUP-", "blobs/", "segments/") for file in store.files(prefix)

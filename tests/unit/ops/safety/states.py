@@ -187,7 +187,7 @@ def lost_response(world):
 
 def refused_deletions(world):
     yield
-    world.proxy.choose_fault = lambda request: Fault(403, "AccessDenied") if "?delete" in request.path else None
+    world.proxy.choose_fault = lambda request: Fault(403, "AccessDenied") if request.method == "DELETE" else None
 
 
 def leader_change(world):

@@ -34,7 +34,7 @@ def respond(status, body=""):
 
 
 def fail_deletion(code):
-    return exceptions.GenericError(f"DeleteObjects request failed for key name: why (code: {code})")
+    return exceptions.GenericError(f"Bulk delete request failed for key name: why (code: {code})")
 
 
 def fail_connection(details):
@@ -64,8 +64,8 @@ def fail_connection(details):
         (respond(503), Unavailable, "503 Text"),
         (exceptions.PermissionDeniedError("first - last"), Refused, "name: last"),
         (exceptions.AlreadyExistsError("immutable"), Refused, "immutable"),
-        (fail_deletion("AccessDenied"), Refused, "(code: AccessDenied)"),
-        (fail_deletion("SlowDown"), Unavailable, "(code: SlowDown)"),
+        (fail_deletion("403"), Refused, "(code: 403)"),
+        (fail_deletion("429"), Unavailable, "(code: 429)"),
         (fail_deletion("500"), Unavailable, "(code: 500)"),
         (fail_connection(""), Unavailable, "name: the connection failed (http://host)"),
         (fail_connection('error: "outer" message: "inner"'), Unavailable, "name: inner (http://host)"),
@@ -137,7 +137,9 @@ def test_reads_end_with_the_file(store, monkeypatch, size):
 
 
 @pytest.mark.parametrize("limit", [1, 2, 3, 4, 100])
-def test_a_listing_has_the_names_with_its_prefix_however_much_is_buffered(store, monkeypatch, limit):
+@pytest.mark.parametrize("skipped", [0, 5, 100])
+def test_a_listing_has_the_names_with_its_prefix_however_much_is_buffered(store, monkeypatch, limit, skipped):
+    monkeypatch.setattr(bucket, "MAX_SKIPPED_FILES", skipped)
     monkeypatch.setattr(bucket, "MAX_BUFFERED_FILES", limit)
     monkeypatch.setattr(bucket, "MAX_BUFFERED_TOP_LEVEL_FILES", limit)
     names = ["A-1", "A-2", "A-3", "C-1", "C-2", "C-3", "d/a1", "d/a2", "d/b1", "d/b2", "e"]
