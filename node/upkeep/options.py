@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
@@ -13,7 +14,11 @@ from raftstorage.proto.settings.backup_key import load_key
 from raftstorage.proto.settings.node_flags import MIB, NodeFlags
 from raftstorage.proto.settings.retention import parse_retention
 from raftstorage.proto.settings.upkeep import BACKUP, BACKUP_TRY, FOLLOW, OFFLOAD, PACK, PRUNE, VERIFY
+from raftstorage.proto.sites import BACKUP_PREFIX, is_backup
+from raftstorage.proto.stores.bucket import BucketStore
+from raftstorage.proto.stores.interface import Purpose, StoreError
 from raftstorage.proto.stores.locations import absolute_location, has_credentials, parse_location
+from raftstorage.proto.stores.settings import BACKUP_VARIABLE_PREFIX, is_conditional_put_disabled
 from raftstorage.proto.util.extras import MissingExtra, require_extras
 from raftstorage.proto.util.text import parse_duration
 
@@ -36,12 +41,14 @@ class UpkeepOptions:
         key_file: The key of an encrypted backup.
         memory_bytes: The memory limit of each job.
         follow: The source and options of `raftstorage follow`, or nothing if the node does not replicate.
+        is_single_writer: The backup's store has no conditional PUT, so only one job at a time may write to it.
     """
 
     settings: Settings = field(default_factory=dict)
     key_file: Path | None = None
     memory_bytes: int = NodeFlags.upkeep_memory_bytes
     follow: tuple[str, ...] = ()
+    is_single_writer: bool = False
 
     @classmethod
     def from_flags(cls, flags: NodeFlags) -> UpkeepOptions:
@@ -54,8 +61,16 @@ class UpkeepOptions:
                 raise OptionError(f"--backup and --blob-store overlap in {inner}: give each its own location")
         follow = [flags.follow, *["--all"] * flags.follow_all]
         follow += [f"--site-tls={flags.follow_tls}"] if flags.follow_tls else []
+        if flags.check:  # a node that starts must serve its clients anyway, and `status` shows the job's error
+            _check_bucket("--backup", flags.backup)
+            if is_backup(flags.follow):
+                _check_bucket("--follow", flags.follow.removeprefix(BACKUP_PREFIX))
         return cls(
-            settings, flags.backup_key_file, flags.upkeep_memory_bytes, tuple(follow) if flags.follow else ()
+            settings,
+            flags.backup_key_file,
+            flags.upkeep_memory_bytes,
+            tuple(follow) if flags.follow else (),
+            is_conditional_put_disabled(flags.backup, BACKUP_VARIABLE_PREFIX),
         )
 
     def build_command(self, job: str, address: str) -> list[str]:
@@ -72,6 +87,22 @@ class UpkeepOptions:
             BACKUP_TRY: ["backup", "try", backup, cluster, "--all"],
             FOLLOW: ["follow", *self.follow, cluster, f"--beside={address}"],
         }[job]
+
+
+class _BackupBucket(BucketStore):
+    purpose = Purpose("backup", allows_single_writer=True)
+    variable_prefix = BACKUP_VARIABLE_PREFIX
+
+
+def _check_bucket(option: str, location: str) -> None:
+    """Raise OptionError if a variable for the backup's bucket has an invalid value. Sends no request."""
+    try:
+        if isinstance(parse_location(location), str):
+            _BackupBucket(location)
+    except StoreError as error:
+        # A missing variable is no error, because the check may run without the service's environment.
+        if os.environ.keys() & re.findall(r"\b[A-Z]+_\w+", str(error)):
+            raise OptionError(f"{option}: {error}") from None
 
 
 def _check_combination(flags: NodeFlags) -> None:

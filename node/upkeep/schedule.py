@@ -2,6 +2,9 @@
 
 A continuous job runs all the time. Heavy jobs start at the configured time of day, one at a time. A heavy job's
 next run follows from its last success, so any number of missed runs is made up by one run.
+
+If the backup's store allows only one writer, the backup pauses for the prune. The prune stays a job of its own, so
+that it still needs the members' agreement, a successful backup and the trusted time.
 """
 
 from __future__ import annotations
@@ -96,6 +99,8 @@ class Observation:
         is_time_confirmed: A majority of the voters has recently confirmed `now`.
         confirmed_at: When an operator last confirmed the time, or 0.
         monotonic: The leader's monotonic clock, in seconds.
+        stopping: The jobs that were stopped on this node, and whose processes have not exited yet.
+        is_single_writer: See `UpkeepOptions`.
     """
 
     now: float
@@ -106,6 +111,8 @@ class Observation:
     is_time_confirmed: bool = False
     monotonic: float = 0.0
     confirmed_at: float = 0.0
+    stopping: Collection[str] = ()
+    is_single_writer: bool = False
 
 
 def restart_delay(exits: int) -> float:
@@ -166,6 +173,15 @@ class Schedule:
                 wanted.add(name)
             if job.state == RUNNING or name in seen.separate:
                 job.next_run = 0
+        return self._keep_one_writer(wanted, seen) if seen.is_single_writer else wanted
+
+    def _keep_one_writer(self, wanted: set[str], seen: Observation) -> set[str]:
+        """Return `wanted` without the jobs that would write to the backup while another process does."""
+        alive = {*seen.running, *seen.stopping}
+        if BACKUP in wanted and PRUNE in wanted | alive:
+            self._jobs[BACKUP].state, wanted = "waits for prune", wanted - {BACKUP}
+        if PRUNE in wanted and BACKUP in alive:
+            self._jobs[PRUNE].state, wanted = "waits for the backup to stop", wanted - {PRUNE}
         return wanted
 
     def record_pass(self, name: str, now: float, problem: str) -> None:
@@ -247,6 +263,8 @@ class Schedule:
         is_encrypted = any("backup-key-file" in each for each in self._members.values())
         if job.name == BACKUP and is_encrypted and not (job.has_passed or "backup-key-file" in self._settings):
             return "paused: the leader has no backup-key-file"
+        if job.name == PRUNE and seen.is_single_writer and BACKUP in seen.separate:
+            return "paused: without conditional PUT, only the separate backup job may prune"
         if is_running:
             return ""
         if seen.now < job.next_run:

@@ -1,7 +1,8 @@
 """The supervisor: runs the upkeep schedule while its node is the leader, and the replicator at all times.
 
 Leadership only avoids duplicate work. A deposed leader's jobs may overlap with its successor's, which is safe for
-the same reasons as running the commands twice by hand.
+the same reasons as running the commands twice by hand. Without conditional PUT, such an overlap can overwrite a
+manifest, and the backup job then saves the lost transactions again.
 """
 
 from __future__ import annotations
@@ -193,6 +194,8 @@ class Supervisor:
             is_time_confirmed=self._clock.report().is_confirmed,
             monotonic=time.monotonic(),
             confirmed_at=databases.default.state.periods.confirmed_at,
+            stopping=[name for name, each in processes.items() if each.is_cancelled],
+            is_single_writer=self._options.is_single_writer,
         )
         wanted = term.schedule.plan(seen)
         # A job extrapolates the trusted time that it started with. After a suspend or a confirmation, that would

@@ -246,3 +246,35 @@ def test_a_clock_that_was_a_year_ahead_postpones_nothing_for_long():
     cluster.run_day()
     cluster.now = START
     assert cluster.run_day() >= {"pack", "prune", "verify"}
+
+
+@pytest.mark.parametrize("is_single_writer", [False, True])
+def test_without_conditional_put_the_backup_and_the_prune_never_overlap(seed, is_single_writer):
+    """The oracle is the set of live processes. A stopped process takes a random time to exit."""
+    chance, schedule, overlaps, prunes = random.Random(seed), Schedule(SETTINGS, UpkeepState()), 0, 0
+    running, stopping = set(), set()
+    for now in range(int(START), int(START) + 10 * DAY, 300):
+        stopping = {name for name in sorted(stopping) if chance.random() < 0.5}
+        for name in sorted(running):
+            if JOBS[name].is_continuous:
+                schedule.record_pass(name, now, "")
+            elif chance.random() < 0.2:
+                schedule.record_exit(name, now, "")
+                running.remove(name)
+                prunes += name == "prune"
+        members = {1: SETTINGS, 2: SETTINGS | ({"backup-keep": "1d"} if chance.random() < 0.1 else {})}
+        seen = Observation(now, members, running, stopping=stopping, is_single_writer=is_single_writer)
+        wanted = schedule.plan(seen)
+        assert "prune" not in wanted or members[2] == SETTINGS
+        assert {"backup", "prune"} & (wanted | running | stopping), "the backup pauses without a reason"
+        running, stopping = wanted - stopping, stopping | (running - wanted)
+        overlaps += {"backup", "prune"} <= running | stopping
+    assert (prunes, not overlaps) == (10, is_single_writer)
+
+
+@pytest.mark.parametrize("is_single_writer", [False, True])
+def test_without_conditional_put_nothing_prunes_beside_a_separate_backup(is_single_writer):
+    cluster = MockCluster()
+    for _ in range(24):
+        cluster.step(separate={"backup": cluster.now + HOUR}, is_single_writer=is_single_writer)
+    assert bool(cluster.runs["prune"]) != is_single_writer

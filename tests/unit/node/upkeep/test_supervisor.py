@@ -370,3 +370,16 @@ def test_pack_warns_on_a_terminal_before_it_removes_all_history(site, monkeypatc
     monkeypatch.setattr(pack, "WARNING_SECONDS", 0)
     assert "ALL history" in site.command("pack").output
     assert "ALL history" not in site.command("pack", "--days=0").output + site.command("pack", "--dry-run").output
+
+
+@pytest.mark.parametrize(("prefix", "pauses"), [("RAFTSTORAGE_BACKUP_", True), ("RAFTSTORAGE_BLOB_STORE_", False)])
+def test_without_conditional_put_the_backup_pauses_for_the_prune(site, prefix, pauses):
+    site.monkeypatch.setenv(f"{prefix}AWS_CONDITIONAL_PUT", "disabled")
+    site.monkeypatch.setattr(runner, "COMMAND", (sys.executable, "-Sc", MOCK_JOB.replace('"follow"', '"prune"')))
+    site.start(mock_jobs=False, backup="s3://unused/site", backup_keep="7d")
+    site.wait_for(lambda: site.jobs("has_passed").get("backup"))
+    site.make_heavy_jobs_due()
+    prune = site.wait_for(lambda: site.processes.get("prune"))
+    assert ("backup" not in site.processes) == pauses
+    prune.kill("it has failed")
+    site.wait_for(lambda: "backup" in site.processes)
