@@ -19,7 +19,7 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
-from itertools import chain, count
+from itertools import chain, count, islice
 from typing import NamedTuple
 
 from raftstorage.proto.stores.window import RequestWindow
@@ -35,7 +35,7 @@ from .manifest import (
     read_checksummed,
 )
 from .name_record import NameRecord, decode_name_record
-from .stores import File, Missing, Refused, Store
+from .stores import BackupError, File, Missing, Refused, Store, Unavailable
 
 #: The number of most recent cuts that are never deleted.
 MIN_RETAINED_CUTS = 20
@@ -144,6 +144,7 @@ class CutFiles:
         self._published: Cut | None = None  # the latest cut, unless another run has taken the next number
         self._listed_at = 0.0
         self._known_number = 0  # the latest cut that `publish` has found or written
+        self._pinned: list[Cut] | None = None
 
     def _files(self) -> Iterator[tuple[int, File]]:
         """Yield the number and file of each cut, newest first."""
@@ -157,7 +158,26 @@ class CutFiles:
         A corrupt latest cut is an error unless `skip_corrupt` is set, because a restore would silently get an
         older state. Other corrupt cuts are skipped with `report_damage`.
         """
+        if self._pinned is not None:
+            return iter(self._pinned)
         return self._read_listed((number for number, _ in self._files()), skip_corrupt=skip_corrupt)
+
+    def pin(self, max_cuts: int | None = None) -> bool:
+        """Read the latest cuts now for all later calls of `read_all`, and return whether the store has any.
+
+        This saves listings for a reader that selects one state. Whatever writes or deletes must see later cuts.
+        """
+        listed = (number for number, _ in self._files())
+        latest = next(listed, 0)
+        try:
+            cuts = list(islice(self._read_listed(chain([latest], listed), skip_corrupt=False), max_cuts))
+        except Unavailable:
+            raise
+        except BackupError:  # `read_all` reports this if its caller needs that cut
+            return True
+        if latest == (cuts[0].number if cuts else 0):  # otherwise a cleanup has overtaken a slow listing
+            self._pinned = cuts
+        return bool(latest)
 
     def _read_listed(self, listed: Iterator[int], *, skip_corrupt: bool) -> Iterator[Cut]:
         number = next(listed, 0)

@@ -47,7 +47,20 @@ class RestorePoint(NamedTuple):
 
 def is_backup_set(store: Store) -> bool:
     """Return whether `backup --all` has written to this location."""
-    return any(store.files(CUT)) or any(open_subdirectory(store, DATABASES).names())
+    return any(store.files(CUT)) or _has_named_databases(store)
+
+
+def read_backup_set(store: Store, max_cuts: int | None = None) -> BackupSet | None:
+    """Return the set with its current cuts pinned (see `CutFiles.pin`), or None unless `is_backup_set`.
+
+    The manifests are read after the cuts, so they have all transactions that the cuts name.
+    """
+    backups = BackupSet(store)
+    return backups if backups.cuts.pin(max_cuts) or _has_named_databases(store) else None
+
+
+def _has_named_databases(store: Store) -> bool:
+    return any(open_subdirectory(store, DATABASES).names())
 
 
 def find_enclosing_set(store: Store) -> str | None:

@@ -14,11 +14,11 @@ from raftstorage.client.backup.manifest import NoSuchMoment
 from raftstorage.client.backup.stores import BackupError
 from raftstorage.client.cluster import Cluster
 from raftstorage.client.cluster.catalog import Catalog
-from raftstorage.ops.backups.backup_set import BackupSet, RestorePoint, is_backup_set
+from raftstorage.ops.backups.backup_set import BackupSet, RestorePoint, is_backup_set, read_backup_set
 from raftstorage.ops.backups.cluster_restore import DatabasesRefused, restore_database, restore_databases
 from raftstorage.ops.backups.private_node import PrivateNode
 from raftstorage.ops.backups.restore import build_directory
-from raftstorage.ops.backups.single import open_archive, track_restore
+from raftstorage.ops.backups.single import open_archive, require_restorable, track_restore
 from raftstorage.ops.connect.clusters import open_cluster
 from raftstorage.ops.output.errors import require_node
 from raftstorage.ops.output.terminal import echo
@@ -38,12 +38,17 @@ def select_one(
     """
     store = open_store(location)
     if name:
-        open_archive(location)
-        location = BackupSet(store).find(name, at).store.name
-    elif is_backup_set(store):
-        BackupSet(store).find(DEFAULT_DATABASE, at)
+        index = BackupSet(store)
+        index.cuts.pin(1 if name == DEFAULT_DATABASE else None)
+        require_restorable(index.archive(""), location)
+        archive = index.find(name, at)
+        location = archive.store.name
+    elif backups := read_backup_set(store, max_cuts=1):  # every cut has the default database
+        archive = backups.find(DEFAULT_DATABASE, at)
         echo("warning: restoring only the default database. For the others, use --all or --storage", err=True)
-    archive = open_archive(location)
+    else:
+        archive = Archive(store)
+    require_restorable(archive, location)
     source = RestorePoint(DEFAULT_DATABASE, archive, archive.resolve_point(at or None, on_doubt))
     if not allow_empty:
         _require_data([source], location)
@@ -78,10 +83,9 @@ def select_all(location: str, at: str, *, allow_empty: bool = False) -> list[Res
 
     A backup made without --all has only the default database. `allow_empty` is as for `select_one`.
     """
-    store = open_store(location)
-    if not is_backup_set(store):
+    backups = read_backup_set(open_store(location))
+    if backups is None:
         return [select_one(location, "", at, allow_empty=allow_empty)]
-    backups = BackupSet(store)
     sources = backups.resolve(at or None)
     try:
         omissions = backups.describe_omissions(sources, at or None)

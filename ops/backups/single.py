@@ -30,7 +30,11 @@ MAX_DESCRIPTION_CHARS = 200
 
 def open_archive(location: str, exit_code: int = 2) -> Archive:
     """Open an existing backup. Raises CommandError with `exit_code` if there is no restorable backup."""
-    archive = Archive(open_store(location))
+    return require_restorable(Archive(open_store(location)), location, exit_code)
+
+
+def require_restorable(archive: Archive, location: str, exit_code: int = 2) -> Archive:
+    """Like `open_archive`, for the backup at `location` that is already open."""
     if not archive.manifest.number:
         raise CommandError(f"{location}: there is no backup", exit_code)
     if archive.is_initial_run_pending:

@@ -168,10 +168,12 @@ def list_(place: BackupLocation, as_json: JsonOption = False) -> None:
     Missing or corrupt files are reported, and only the points that can be restored without them are listed.
     The exit status is then 1.
     """
+    from raftstorage.client.backup.locations import open_store
     from raftstorage.ops.backups import single
+    from raftstorage.ops.backups.backup_set import read_backup_set
     from raftstorage.ops.commands import backup_all
 
-    if backups := backup_all.open_set(place):
+    if backups := read_backup_set(open_store(place)):
         _print_outcome(backup_all.list_points(backups, as_json=as_json), as_json)
     else:
         _print_outcome(single.list_points(single.open_archive(place), as_json=as_json), as_json)
