@@ -71,6 +71,7 @@ from .stores import (
     Unavailable,
     naming_file,
 )
+from .uploads import PendingUploads
 
 log = logging.getLogger(__name__)
 T = TypeVar("T")
@@ -115,6 +116,7 @@ class Archive:
         self.store = store
         self._skip_corrupt = skip_corrupt
         self.cache = BlockCache()
+        self.uploads = PendingUploads(store)
         #: Receives the size of each read from a segment or blob, in the thread that has made the request.
         self.on_read: Callable[[int], object] = lambda size: None
         self._segments: dict[str, Segment] = {}

@@ -14,6 +14,7 @@ from raftstorage.client.backup.archive import IDLE_PUBLISH_INTERVAL_SECONDS, Rol
 from raftstorage.client.backup.cuts import Cut, CutEntry
 from raftstorage.client.backup.name_record import NameRecord
 from raftstorage.client.backup.stores import DAMAGE_ERRORS, BackupError, Unavailable
+from raftstorage.client.backup.uploads import PendingUploads
 from raftstorage.client.cluster import Cluster
 from raftstorage.client.cluster.calls.admin import get_clock_and_site_role
 from raftstorage.client.errors import ClusterError, NoSuchDatabase
@@ -62,6 +63,8 @@ T = TypeVar("T")
 
 #: Number of databases that are backed up concurrently.
 MAX_CONCURRENT_DATABASES = 4
+#: The longest time for which a continuous job skips a database whose segment has failed.
+MAX_DATABASE_BACKOFF_SECONDS = 60.0
 
 _EXPECTED_ERRORS = (BackupError, ClusterError, POSException.POSError, TransientError, OSError)
 
@@ -102,6 +105,9 @@ class _Database:
     next_idle_run: float = 0.0
     next_cleanup: float = 0.0
     next_prune: float = 0.0
+    uploads: PendingUploads | None = None
+    backoff_seconds: float = 0.0
+    retry_at: float = 0.0  # until then, passes skip the database and repeat its error
 
     def disconnect(self) -> None:
         self.job = None
@@ -285,10 +291,12 @@ class BackupSetJob(ExitStack):
     def _back_up(self, status: DatabaseStatus, on_bytes: Callable[[int], object]) -> None:
         """Run one database's job if there is work, and record the result. Called in a worker thread."""
         database = self._databases[status.id]
-        if database.directory is None:
+        if database.directory is None or not is_due(database.retry_at, MAX_DATABASE_BACKOFF_SECONDS):
             return
+        database.retry_at = 0.0
         try:
             archive = self._backups.archive(database.directory)
+            database.uploads = archive.uploads
             is_current = not database.error and archive.manifest.last >= status.last_tid
             if is_current and not is_due(database.next_idle_run, IDLE_PUBLISH_INTERVAL_SECONDS):
                 return
@@ -457,7 +465,17 @@ class BackupSetJob(ExitStack):
                 yield PassResult({}, {}, None, [f"backup failed, will retry: {outcome.error}"])
             else:
                 yield outcome
+                self._back_off(every)
                 time.sleep(every)
+
+    def _back_off(self, every: float) -> None:
+        """Delay the next attempt of each database whose segment has failed. Other failures cost no uploads."""
+        for database in self._databases.values():
+            if database.error is None or database.progress is not None:
+                database.backoff_seconds = 0.0
+            elif database.uploads and database.uploads.is_segment_unfinished and not database.retry_at:
+                database.backoff_seconds = min(2 * database.backoff_seconds or every, MAX_DATABASE_BACKOFF_SECONDS)
+                database.retry_at = time.time() + database.backoff_seconds
 
 
 def _map_databases(function: Callable[[DatabaseStatus], T], statuses: Sequence[DatabaseStatus]) -> list[T]:

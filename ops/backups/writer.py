@@ -23,6 +23,7 @@ from raftstorage.client.backup.archive import IDLE_PUBLISH_INTERVAL_SECONDS, Arc
 from raftstorage.client.backup.manifest import Manifest, SegmentInfo, blob_name
 from raftstorage.client.backup.segment import BlobInfo, Item, PackEvent, Revision, SegmentWriter, TransactionHeader
 from raftstorage.client.backup.stores import Unavailable
+from raftstorage.client.backup.uploads import PendingUploads
 from raftstorage.client.cluster import Cluster
 from raftstorage.client.cluster.calls import gc_marker
 from raftstorage.client.cluster.calls.blobs import FileSink, download
@@ -104,7 +105,7 @@ def back_up(
     claim_location(archive, cluster)
     source = read_source(archive, cluster)
     done = Progress(archive.manifest.last)
-    run = _Run(archive, cluster, source.last_tid)
+    run = _Run(archive, cluster, source.last_tid, archive.uploads)
     run.on_bytes, run.position = on_bytes, source.position
     run.keeps_garbage = _read_mark(archive.manifest, cluster)
     run.clock = read_clock_evidence(cluster)
@@ -279,9 +280,15 @@ class _BlobRevision(NamedTuple):
 
 
 class _Run:
-    """One backup run, which writes the transactions up to the tid `point` as segments."""
+    """One backup run, which writes the transactions up to the tid `point` as segments.
 
-    def __init__(self, archive: Archive, cluster: Cluster, point: bytes) -> None:
+    `uploads` has the blobs of failed runs. A repair omits it, because a repair must replace what the store has.
+    """
+
+    def __init__(
+        self, archive: Archive, cluster: Cluster, point: bytes, uploads: PendingUploads | None = None
+    ) -> None:
+        self._pending = uploads or PendingUploads(archive.store)
         self._archive = archive
         self._cluster = cluster
         self._point = point
@@ -307,6 +314,7 @@ class _Run:
             pages = reader.pages(next_tid(begin), self._point, packs_after=self.packs)
             self._pages = chain.from_iterable(map(split_page, self._read_ahead(pages)))
         self._uploaded.clear()
+        self._pending.begin_segment(self._archive.manifest)
         blob_bytes = 0
 
         def fill(writer: SegmentWriter) -> tuple[bytes, bytes]:
@@ -394,6 +402,7 @@ class _Run:
             )
 
         self._archive.publish(add)
+        self._pending.end_segment()
         manifest = self._archive.manifest
         is_published = part in manifest.parts
         if not is_published:
@@ -472,7 +481,9 @@ class _Run:
                 if len(self._uploaded) >= MAX_REMEMBERED_UPLOADS:
                     self._uploaded.clear()
                 self._uploaded.add(digest)  # if this upload fails, so does the segment
-                store.move_in(path, blob_name(digest))
+                if not self._pending.can_reuse(digest):
+                    store.move_in(path, blob_name(digest))
+                    self._pending.add(digest)
         finally:
             path.unlink(missing_ok=True)
         return digest

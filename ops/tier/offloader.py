@@ -116,6 +116,7 @@ class Offloader:
         self._epoch: Epoch | None = None
         self._has_begun = False
         self._has_failed_batch = False  # if True, some objects of this epoch may already exist
+        self._verified: set[OffloadedBlob] = set()  # read back from a bucket in this epoch, but not yet marked
         self._check_at = self._report_at = self._pass_at = self._sweep_at = -math.inf  # monotonic times
         self._reread: set[str] = set()  # with `again`, the folders whose cursor has been reset
         self._sweep_problem = self._problem = ""
@@ -209,6 +210,7 @@ class Offloader:
 
     def _begin_epoch(self) -> Epoch:
         self._epoch = None  # if the outcome is unknown, the next attempt begins another epoch
+        self._verified.clear()
         self._epoch = self._ownership.begin_epoch()
         self._has_begun, self._has_failed_batch, self._check_at = True, False, -math.inf
         return self._epoch
@@ -348,6 +350,7 @@ class Offloader:
             mark.blobs.add(oid=blob.key.oid, serial=blob.key.serial, size=blob.size, crc32c=blob.crc32c)
         connection.mark(epoch, mark)
         self._has_failed_batch = had_failed
+        self._verified.difference_update(batch)
         self._reread.add(database.folder)
         result.blobs += len(copied)
         result.bytes += sum(blob.size for blob in copied)
@@ -355,6 +358,9 @@ class Offloader:
 
     def _copy(self, connection: Cluster, result: PassResult, may_exist: bool, blob: OffloadedBlob) -> bool:
         """Copy a blob to the store, and read it back. Returns False if the blob must not be marked."""
+        if blob in self._verified and (file := self._store.stat(str(blob.key))) and file.size == blob.size:
+            return True  # otherwise one rejected upload would cost the download of its whole batch at every retry
+        self._verified.discard(blob)
         # Never rewrite an intact object: a mark whose outcome was unknown may have made it the only copy.
         is_in_store = may_exist and not find_defect(self._store, blob)
         if not (is_in_store or self._upload(connection, result, blob)):
@@ -364,6 +370,8 @@ class Offloader:
             map(self._store.stat, (epoch_key(blob.key.epoch), str(blob.key)))
         ):
             raise Unavailable(f"{self._store.name} was unmounted or emptied while a blob was being copied")
+        if not self._store.can_be_unmounted:
+            self._verified.add(blob)
         return True
 
     def _upload(self, connection: Cluster, result: PassResult, blob: OffloadedBlob) -> bool:

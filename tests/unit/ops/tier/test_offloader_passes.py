@@ -218,3 +218,26 @@ def test_a_fenced_offloader_begins_no_epoch_for_a_sweep(rig):
     with pytest.raises(Fenced):
         job._run_due_work()
     assert rig.ownership.begin_epoch.call_count == 1
+
+
+def test_a_retried_batch_transfers_only_what_the_store_lacks(rig, monkeypatch):
+    def upload(store, blob, file):
+        if blob.size == 12 and rig.time < 3:
+            raise Refused("too large")
+        rig.stored.add(blob)
+
+    def stat(name):
+        return next((blob for blob in list(rig.stored) if str(blob.key) == name), None)
+
+    rig.sizes, rig.upload.side_effect, rig.store.stat = {3: 10, 4: 11, 5: 12}, upload, stat
+    monkeypatch.setattr(offloader, "find_defect", read_back := Mock(wraps=offloader.find_defect))
+
+    def pause(_):
+        rig.time += 1
+        if rig.time == 2:
+            rig.stored = {blob for blob in rig.stored if blob.size != 11}
+
+    monkeypatch.setattr("raftstorage.ops.retries.time", Mock(sleep=pause))
+    assert next(rig.start().follow()).blobs == len(rig.stored) == 3
+    assert sorted(call.args[1].size for call in rig.upload.mock_calls) == [10, 11, 11, 12, 12, 12, 12]
+    assert 10 not in [call.args[1].size for call in read_back.mock_calls]

@@ -1,0 +1,53 @@
+"""Remembers the blobs of a segment that has failed, so that the next attempt does not upload them again."""
+
+from __future__ import annotations
+
+import time
+
+from .manifest import Manifest, blob_name
+from .stores import Store
+
+#: How long an upload can be reused. This must be much less than the cleanup's grace period.
+UPLOAD_LIFETIME_SECONDS = 3600.0
+#: Limits the memory to about 25 MB. A segment is closed by its age before it has this many blobs.
+MAX_PENDING_UPLOADS = 250_000
+
+
+class PendingUploads:
+    """The blobs that were uploaded for the next segment. `add` and `can_reuse` are thread-safe.
+
+    No manifest protects these blobs from a prune. An upload is therefore reused only while it has both protections
+    of a new upload: it is newer than the latest manifest, and it is well within the grace period.
+    """
+
+    def __init__(self, store: Store) -> None:
+        self._store = store
+        self._manifest: Manifest | None = None
+        self._digests: set[bytes] = set()
+        self._started_at = 0.0, 0.0  # by the wall clock and by the monotonic clock
+
+    @property
+    def is_segment_unfinished(self) -> bool:
+        return self._manifest is not None
+
+    def begin_segment(self, manifest: Manifest) -> None:
+        """Begin an attempt to write the segment that follows `manifest`."""
+        if manifest != self._manifest or not self._is_recent():
+            self._manifest, self._digests, self._started_at = manifest, set(), (time.time(), time.monotonic())
+
+    def end_segment(self) -> None:
+        self._manifest, self._digests = None, set()
+
+    def add(self, digest: bytes) -> None:
+        # In a directory, the failure may have been the blob's own sync. Nor does a directory keep versions.
+        if not self._store.can_be_unmounted and len(self._digests) < MAX_PENDING_UPLOADS:
+            self._digests.add(digest)
+
+    def can_reuse(self, digest: bytes) -> bool:
+        """Return whether the store has a protected upload of this blob. Raises BackupError."""
+        return digest in self._digests and self._is_recent() and self._store.stat(blob_name(digest)) is not None
+
+    def _is_recent(self) -> bool:
+        # The wall clock can step back, and the monotonic clock stops while the machine is suspended.
+        ages = time.time() - self._started_at[0], time.monotonic() - self._started_at[1]
+        return all(0 <= age < UPLOAD_LIFETIME_SECONDS for age in ages)

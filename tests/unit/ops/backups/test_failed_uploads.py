@@ -1,0 +1,108 @@
+"""What a continuous backup costs while a mock bucket rejects one blob. The clock is a mock too."""
+
+import math
+import os
+
+import pytest
+from raftstorage.client import Blob
+from raftstorage.client.backup.archive import Archive
+from raftstorage.client.backup.locations import open_store
+from raftstorage.client.backup.uploads import UPLOAD_LIFETIME_SECONDS
+from raftstorage.ops.backups import set_job
+from raftstorage.ops.backups.cleanup import GRACE_SECONDS
+from raftstorage.ops.backups.prune import Retention, prune
+
+from tests.unit.node.databases import write
+from tests.unit.ops.backups.comparison import check, digest
+from tests.unit.ops.backups.traffic import LOCATION, Site
+
+pytestmark = pytest.mark.integration
+
+BLOBS, LIMIT, PASS_SECONDS = 10, 100_000, 15
+
+
+@pytest.fixture
+def site(tmp_path):
+    """A site whose default database has ten new blobs, and then one that the bucket rejects."""
+    with Site(tmp_path, ["shop"]) as site:
+        site.run_pass()
+        site.db = site.hosting.database("", blob_dir=tmp_path / "blobs")
+        write(site.db, blobs=[Blob(os.urandom(100)) for _ in range(BLOBS)])
+        write(site.db, large=Blob(os.urandom(LIMIT + 1)))
+        site.bucket.max_upload_bytes = LIMIT
+        yield site
+
+
+def count_uploads(site):
+    return sum(count for name, count in site.bucket.versions.items() if "/blobs/" in name)
+
+
+def assert_restorable(site):
+    tid = site.db.lastTransaction()
+    assert check(LOCATION, {tid: digest(site.db.storage, tid)}) == {tid}
+
+
+def lose_blob(site):
+    site.bucket.remove(next((name for name in site.bucket.files if "/blobs/" in name), ""))
+
+
+def publish_manifest(site):
+    Archive(open_store(LOCATION)).publish(lambda old: old)
+    site.clock.advance(120)
+
+
+#: Each event between two attempts, with the number of blobs that must then be uploaded again.
+EVENTS = {
+    "a minute": (lambda site: site.clock.advance(60), 0),
+    "lost blob": (lose_blob, 1),
+    "manifest of another run": (publish_manifest, BLOBS),
+    "expiry": (lambda site: site.clock.advance(UPLOAD_LIFETIME_SECONDS + 300), BLOBS),
+    "grace period": (lambda site: site.clock.advance(GRACE_SECONDS + 300), BLOBS),
+}
+
+
+def test_only_the_failing_database_backs_off_and_it_recovers(site):
+    site.patch.setattr(set_job.time, "sleep", site.clock.advance)
+    passes, shop, failures = site.job.run_continuously(PASS_SECONDS), site.hosting.database("shop"), set()
+    for number in range(300 // PASS_SECONDS):
+        write(shop, number=number)
+        result = next(passes)
+        assert (result.saved["shop"].last, result.cut) == (shop.lastTransaction(), None)
+        failures.add(result.errors["1"])
+    assert count_uploads(site) == BLOBS
+    assert 5 <= len(failures) <= 10
+    site.bucket.max_upload_bytes = math.inf
+    assert any(next(passes).cut for _ in range(120 // PASS_SECONDS))
+    assert count_uploads(site) == BLOBS + 1
+    assert_restorable(site)
+
+
+def test_an_upload_is_reused_only_while_no_prune_can_delete_it(site):
+    assert 4 * UPLOAD_LIFETIME_SECONDS < GRACE_SECONDS
+    assert site.job.run().errors
+    for name, (event, uploads) in EVENTS.items():
+        site.bucket.versions.clear()
+        event(site)
+        assert site.job.run().errors
+        assert count_uploads(site) == uploads, name
+
+
+def test_no_manifest_names_a_blob_that_a_concurrent_prune_has_deleted(site, rng):
+    """The oracle is the database. The prune runs after the blobs were reused, and before their manifest."""
+
+    def prune_concurrently():
+        publish_manifest(site)  # the prune spares whatever is newer than the latest manifest
+        prune(Archive(open_store(LOCATION)), Retention(days=99))
+
+    site.patch.setattr(site.backups.store, "flush", prune_concurrently)
+    for number in range(4):
+        for event, _ in rng.choices(list(EVENTS.values()), k=3):
+            assert site.job.run().errors
+            if event is not lose_blob or not number:  # later, the blob could be a published one
+                event(site)
+        site.bucket.max_upload_bytes = math.inf
+        assert not site.job.run().errors
+        assert_restorable(site)
+        write(site.db, small=Blob(rng.randbytes(100)))
+        write(site.db, large=Blob(rng.randbytes(LIMIT + 1)))
+        site.bucket.max_upload_bytes = LIMIT
