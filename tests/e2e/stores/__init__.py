@@ -1,0 +1,1 @@
+"""The campaign on real MinIO, Ceph and Garage servers. See `__main__.py`."""
