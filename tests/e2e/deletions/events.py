@@ -15,8 +15,8 @@ import ZODB
 from BTrees.IOBTree import IOBTree
 from persistent.list import PersistentList
 from raftstorage.client import ClientStorage
+from raftstorage.client.routing.payload import RECORDS_PER_PART
 from raftstorage.ops.local import LocalCluster
-from raftstorage.proto import MAX_PART_OBJECTS
 
 from tests.bench.harness import cpu_seconds
 from tests.e2e.membership import wait_for_role
@@ -152,12 +152,12 @@ def interrupt_large_commit(cluster: LocalCluster, count: int) -> tuple[Result, f
         wait_for(lambda: voting.is_set() or not client.is_alive(), "the vote", TIMEOUT_SECONDS)
         leader = cluster.wait_ready()
         before = status = cluster.status(leader)
-        while status.applied_index < before.applied_index + count // MAX_PART_OBJECTS // 2:
+        # Each entry is a fragment or a small commit.
+        halfway = before.applied_index - len(result.commit_seconds) + count // RECORDS_PER_PART // 2
+        while status.applied_index - len(result.commit_seconds) < halfway:
             time.sleep(0.005)
             status = cluster.status(leader, timeout=30)
             assert client.is_alive() and status.objects < before.objects + count, "the commit ended too early"
-            if status.last_tid != before.last_tid:  # Count only fragments, which do not change the tid.
-                before = status
         cluster.kill(leader)
         status = cluster.status(cluster.wait_ready())
         assert status.objects < before.objects + count, "the commit was not interrupted"
