@@ -1,4 +1,4 @@
-"""The Kubernetes checks, which CI cannot run, still find each example that they take from the manual."""
+"""The Kubernetes and Swarm checks, which CI cannot run, still find each of their examples in the manual."""
 
 from __future__ import annotations
 
@@ -12,7 +12,8 @@ LOOKUPS = {f"manual.{name}": getattr(manual, name) for name in ("block", "manife
 def test_each_example_is_in_the_manual_exactly_once() -> None:
     lookups = {
         (ast.unparse(call.func), *(argument.value for argument in call.args))
-        for file in (manual.ROOT / "tests" / "kubernetes").glob("*.py")
+        for package in ("kubernetes", "e2e/swarm")
+        for file in (manual.ROOT / "tests" / package).glob("*.py")
         for call in ast.walk(ast.parse(file.read_text()))
         if isinstance(call, ast.Call) and ast.unparse(call.func) in LOOKUPS
         if all(isinstance(argument, ast.Constant) for argument in call.args)

@@ -5,12 +5,10 @@ from __future__ import annotations
 import os
 import shutil
 import signal
-import subprocess
 import sys
 import tempfile
-import threading
 from pathlib import Path
-from typing import IO, Annotated
+from typing import Annotated
 
 import typer
 
@@ -19,6 +17,7 @@ from tests.kubernetes import binaries, cgroups, images
 from tests.kubernetes.checks import CHECKS, WITH_PLONE, WITH_PREVIOUS
 from tests.kubernetes.machine import KUBELET_SYSCTLS
 from tests.support.downloads import download_tool
+from tests.support.namespaces import run_in_namespaces
 
 
 def main(
@@ -70,7 +69,7 @@ def main(
         os.environ["PATH"] = f"{helms}:{programs}:{Path(sys.executable).parent}:{os.environ['PATH']}"
         arguments = [directory, os.pathsep.join(map(str, archives)), "keep" if keep else "", *(names or CHECKS)]
         try:
-            status = _run_in_namespaces([sys.executable, "-m", "tests.kubernetes.runner", *arguments], keep)
+            status = run_in_namespaces([sys.executable, "-m", "tests.kubernetes.runner", *arguments], keep)
         finally:
             cgroups.remove(Path(directory))
     if _read_sysctls() != sysctls:
@@ -94,32 +93,6 @@ def _find_problem(names: list[str]) -> str:
 
 def _read_sysctls() -> dict[str, str]:
     return {name: Path("/proc/sys", name).read_text().strip() for name in KUBELET_SYSCTLS}
-
-
-def _run_in_namespaces(command: list[str], forwards_input: bool) -> int:
-    """Run `command` as PID 1 of new namespaces, so that every process it starts exits with it.
-
-    The command exits when its standard input closes, and therefore when this process exits.
-    """
-    unshare = ["unshare", "--net", "--mount", "--pid", "--mount-proc", "--fork", "--kill-child"]
-    child = subprocess.Popen([*unshare, *command], cwd=images.ROOT, stdin=subprocess.PIPE, start_new_session=True)
-    assert child.stdin
-    if forwards_input:
-        namespaces = f"--target={child.pid} --net --mount --pid=/proc/{child.pid}/ns/pid_for_children"
-        typer.echo(f"for a shell in the cluster's namespaces, run: nsenter {namespaces}")
-        threading.Thread(target=_forward_input, args=[child.stdin], daemon=True).start()
-    try:
-        return child.wait()
-    finally:
-        child.stdin.close()
-        child.wait()
-
-
-def _forward_input(pipe: IO[bytes]) -> None:
-    with pipe:
-        while data := os.read(sys.stdin.fileno(), 4096):
-            pipe.write(data)
-            pipe.flush()
 
 
 if __name__ == "__main__":

@@ -19,6 +19,7 @@ from tests.kubernetes.manual import ROOT
 NAME = f"docker.io/library/raftstorage:{SOFTWARE_VERSION}"
 #: The image tag of the previous release, from which upgrades start.
 PREVIOUS_TAG = "previous"
+CONTAINERFILE = "ops/image/Containerfile"
 PAUSE = "localhost/pause:1"
 PAUSES = """
 #include <signal.h>
@@ -61,13 +62,18 @@ def product(cache: Path, base: str) -> Path:
 
 
 def _build_product(checkout: Path, wheels: Path, name: str, archive: Path, base: str) -> None:
-    file = checkout / "ops" / "image" / "Containerfile"
-    (written,) = re.findall(r"pip wheel -w wheelhouse (.+)", file.read_text())
+    collect_wheels(checkout, wheels)
+    option = f"--build-arg=PYTHON={base or _debian(archive.parent)}"
+    _build(checkout / CONTAINERFILE, wheels, name, archive, option)
+
+
+def collect_wheels(checkout: Path, wheels: Path) -> None:
+    """Fill the directory `wheels` for an offline build, with the command that the Containerfile prints."""
+    (written,) = re.findall(r"pip wheel -w wheelhouse (.+)", (checkout / CONTAINERFILE).read_text())
     options = written.replace("'", "").split()
     for old in (checkout / "build" / "lib", wheels):
         shutil.rmtree(old, ignore_errors=True)
     _run(sys.executable, "-m", "pip", "wheel", "-q", "-w", str(wheels), *options, directory=checkout)
-    _build(file, wheels, name, archive, f"--build-arg=PYTHON={base or _debian(archive.parent)}")
 
 
 def plone(archive: Path, base: str) -> None:
@@ -112,13 +118,21 @@ def _debian(cache: Path) -> str:
     if subprocess.run(["buildah", "inspect", "--type=image", BASE], capture_output=True).returncode:
         with tempfile.TemporaryDirectory(dir=cache) as name:
             path = Path(name)
-            include = "--include=python3,python3-pip,ca-certificates"
-            # Run in a separate mount namespace, so that its mounts are gone before the directory is removed.
-            _run("unshare", "--mount", "debootstrap", "--variant=minbase", include, "bookworm", str(path / "root"))
-            _run("tar", "--exclude=./dev/*", "-C", str(path / "root"), "-cf", str(path / "root.tar"), ".")
+            bootstrap_debian(path / "root.tar")
             (path / "Containerfile").write_text("FROM scratch\nADD root.tar /\n")
             _build(path / "Containerfile", path, BASE)
     return BASE
+
+
+def bootstrap_debian(archive: Path) -> None:
+    """Write the root file system of Debian 12 with Python to a tar file."""
+    with tempfile.TemporaryDirectory(dir=archive.parent) as name:
+        root, partial = f"{name}/root", Path(name, "root.tar")
+        include = "--include=python3,python3-pip,ca-certificates"
+        # Run in a separate mount namespace, so that its mounts are gone before the directory is removed.
+        _run("unshare", "--mount", "debootstrap", "--variant=minbase", include, "bookworm", root)
+        _run("tar", "--exclude=./dev/*", "--exclude=*.deb", "-C", root, "-cf", str(partial), ".")
+        partial.rename(archive)
 
 
 def _build(file: Path, context: Path, name: str, archive: Path | None = None, *options: str) -> None:
