@@ -146,7 +146,7 @@ MANY_SITES_MUTANTS = {
 #: The mutants of the two-site simulator, each with a seed that catches it.
 _CAUGHT: dict[Callable[[], AbstractContextManager[object]], int] = {
     hides_that_a_pack_did_not_wait: 0,
-    serves_snapshots_that_a_missed_pack_broke: 8,
+    serves_snapshots_that_a_missed_pack_broke: 12,
     leaves_blobs_out: 0,
     promotes_without_the_final_catch_up: 3,
     accepts_writes_while_fenced: 0,
