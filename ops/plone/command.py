@@ -114,7 +114,7 @@ def undelete(app: Any, options: argparse.Namespace) -> None:
             selection = Selection(site, history, before, options)
             snapshot = cleanup.enter_context(history.open_snapshot(selection.revision.before))
             old = get_item(snapshot, selection.revision.path)
-            leftovers = LeftoverFilter(site, old, selection.explain_exclusion)
+            leftovers = LeftoverFilter(site, old, selection.explain_exclusions)
             leftovers.run()
             for note in selection.list_notes():
                 print(f"{note}.")

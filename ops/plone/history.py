@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, TypeVar
 
 import transaction
 from Acquisition import aq_base
@@ -15,6 +15,8 @@ from zope.intid.interfaces import IIntIds
 
 from .content import get_path, is_content, traverse
 from .errors import Unreadable, detect_unreadable
+
+T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -122,20 +124,28 @@ class History:
                 self.load_error = error
 
     def find_last_revision(self, known: Revision, before: bytes | None = None) -> Revision:
-        """Return the last revision of an item at any path, optionally before the tid `before`.
+        return self.find_last_revisions([known], before)[0]
 
-        The search runs backwards, because an item can have been deleted, recovered and changed since `known`.
+    def find_last_revisions(self, items: list[Revision], before: bytes | None = None) -> list[Revision]:
+        """Return the last revision, at any path, of each item of one snapshot. `before` limits the history.
+
+        The search runs backwards, because an item can have been deleted, recovered and changed since.
         """
+        last: dict[Revision, Revision] = {}
 
-        def find_item(connection: Any) -> Revision | None:
-            path = locate_item(connection, known)
-            return None if path is None else self.identify_item(get_item(connection, path))
+        def locate_all(connection: Any) -> bool:
+            for known in [each for each in items if each not in last]:
+                try:
+                    with detect_unreadable():
+                        if path := locate_item(connection, known):
+                            last[known] = self.identify_item(get_item(connection, path))
+                except (ReadConflictError, Unreadable) as error:
+                    last[known], self.gaps[known.uid] = known, str(error)
+            return len(last) == len(items)
 
-        try:
-            return self._search(find_item, before or self.end, known.before) or known
-        except (ReadConflictError, Unreadable) as error:
-            self.gaps[known.uid] = str(error)
-            return known
+        if items:
+            self._search(locate_all, before or self.end, items[0].before)
+        return [last.get(each, each) for each in items]
 
     def find_in_other_site(self, last: Revision) -> str | None:
         """Return the path in a sibling site to which an item was moved after its `last` revision, or None."""
@@ -157,8 +167,8 @@ class History:
         is_missing = isinstance(found, type) and issubclass(found, Broken)
         return type(name, (Broken,), {"__module__": module}) if is_missing else found
 
-    def _search(self, find: Callable[[Any], Revision | None], before: bytes, stop: bytes) -> Revision | None:
-        """Return the first result of `find`, in the snapshots from `before` back to `stop`, which is excluded."""
+    def _search(self, find: Callable[[Any], T], before: bytes, stop: bytes) -> T | None:
+        """Return the first true result of `find`, in the snapshots from `before` back to just after `stop`."""
         while before > stop:
             with detect_unreadable(), self.open_snapshot(before) as connection:
                 connection.cacheMinimize()

@@ -22,15 +22,15 @@ class LeftoverFilter:
     """Filters the historical item `old`, which is to be recovered into the live `site`.
 
     Args:
-        explain_exclusion: Returns why a readable item below `old` must be removed, or None.
+        explain_exclusions: Takes the readable items below `old`, and returns by path why some must be removed.
 
     Attributes:
         losses: Descriptions of what was removed.
     """
 
-    def __init__(self, site: Any, old: Any, explain_exclusion: Callable[[Any], str | None]) -> None:
+    def __init__(self, site: Any, old: Any, explain_exclusions: Callable[[list[Any]], dict[str, str]]) -> None:
         self.losses: list[str] = []
-        self._old, self._explain_exclusion = old, explain_exclusion
+        self._old, self._explain_exclusions = old, explain_exclusions
         self._old_site = traverse(old.getPhysicalRoot(), get_path(site))
         self._uids: set[str] = set()
         outside = [aq_parent(old), *(tool for tool, _ in list_tools(self._old_site, site))]
@@ -42,6 +42,10 @@ class LeftoverFilter:
         for item in items:
             self._check_annotation_mapping(item)
             items += self._filter_content(item)
+        for path, reason in self._explain_exclusions(items[1:]).items():
+            folder, _, name = path.rpartition("/")
+            self._remove_child(traverse(self._old.getPhysicalRoot(), folder), name, reason)
+            items = [item for item in items if not f"{get_path(item)}/".startswith(f"{path}/")]
         self._uids.update(item.UID() for item in items)
         self._boundary.update(map_counterparts((item, item) for item in items))
         for item in items:
@@ -60,7 +64,7 @@ class LeftoverFilter:
         return None
 
     def _filter_content(self, folder: Any) -> list[Any]:
-        """Return the content in `folder` that is to be recovered, and remove the other content."""
+        """Return the content in `folder` that can be loaded, and remove the other content."""
         kept = []
         for name in [name for name, child in list_children(folder) if is_content(child)]:
             try:
@@ -68,11 +72,8 @@ class LeftoverFilter:
                     folder._tree[name]._p_activate()
             except Unreadable as fault:
                 self._remove_child(folder, name, f"cannot be loaded ({fault})")
-                continue
-            if reason := self._explain_exclusion(child := folder._getOb(name)):
-                self._remove_child(folder, name, reason)
             else:
-                kept.append(child)
+                kept.append(folder._getOb(name))
         return kept
 
     def _remove_child(self, folder: Any, name: str, reason: str) -> None:

@@ -51,14 +51,22 @@ class Selection:
             notes.append("The deletion was not found, so the item may have had later changes")
         return notes
 
-    def explain_exclusion(self, child: Any) -> str | None:
-        """Return why the historical item `child` must not return with the selected folder, or None if it must."""
-        last = self._history.find_last_revision(self._history.identify_item(child))
-        if last.before > self._last.before or self._find_live_path(last):
-            return self._describe_fate(last)
-        if last.uid in self._history.gaps and not self._options.at:
-            return f"may have later changes that cannot be read. To recover it, use {self._format_arguments(last)}"
-        return None
+    def explain_exclusions(self, contents: list[Any]) -> dict[str, str]:
+        """Return, by path, why historical items must not return with the selected folder.
+
+        In `contents`, each folder must precede its own contents, which are excluded with the folder.
+        """
+        reasons: dict[str, str] = {}
+        revisions = [self._history.identify_item(item) for item in contents]
+        for known, last in zip(revisions, self._history.find_last_revisions(revisions), strict=True):
+            if any(known.path.startswith(f"{path}/") for path in reasons):
+                continue
+            if last.before > self._last.before or self._find_live_path(last):
+                reasons[known.path] = self._describe_fate(last)
+            elif last.uid in self._history.gaps and not self._options.at:
+                arguments = self._format_arguments(last)
+                reasons[known.path] = f"may have later changes that cannot be read. To recover it, use {arguments}"
+        return reasons
 
     def advise_parent(self, old: Any) -> str:
         """Return the arguments that recover the deleted parent of the historical item `old`."""
