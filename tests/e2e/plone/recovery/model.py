@@ -263,6 +263,7 @@ class Run:
 
 def run_seeds(app: Any, site: Any, seeds: Iterable[int]) -> None:
     counts: Counter[str] = Counter()
+    site.portal_catalog.clearFindAndRebuild()  # a change of workflow fails on the stale entries that Plone leaves
     for seed in seeds:
         print(f"seed {seed}", flush=True)
         Run(app, site, seed, counts).run()
