@@ -3,20 +3,68 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 
+from raftstorage.ops.output.terminal import echo
 from raftstorage.ops.sites.pairing import SiteCatalog, SiteDatabase, pair_databases
+from raftstorage.ops.sites.replicator import EXPECTED_ERRORS
 from raftstorage.proto.addresses import join_database
 from raftstorage.proto.sites import BACKUP_PREFIX, is_backup
 
 
-def find_missing_databases(source: SiteCatalog, target: SiteCatalog) -> Iterator[tuple[SiteDatabase, str]]:
-    """Yield each named database of `source` that has no promoted replica at `target`, with advice.
+class MissingDatabaseCheck:
+    """Compares a promoted site with its `sources`, which are a backup, a cluster or both.
+
+    Create it before the promotion. The promoted site may continue the backup at once, and the backup then lists a
+    missing database as dropped.
+    """
+
+    def __init__(self, sources: Sequence[str], open_source: Callable[[str], SiteCatalog]) -> None:
+        self._problems = [] if sources else ["the default database has no source that this command may open"]
+        self._expected: dict[SiteCatalog, list[SiteDatabase]] = {}
+        for site in sources:
+            with self._record_failure(site):
+                source = open_source(site)
+                self._expected[source] = [
+                    each for each in source.list_databases() if each.id and not each.is_fenced
+                ]
+
+    @contextmanager
+    def _record_failure(self, site: str) -> Iterator[None]:
+        try:
+            yield
+        except EXPECTED_ERRORS as error:
+            self._problems.append(f"cannot read {site}: {error}")
+
+    def report(self, target: SiteCatalog) -> tuple[dict[str, str], bool]:
+        """Warn of the databases that `target` lacks.
+
+        Returns their locations by name, and whether all sources could be read.
+        """
+        found: dict[str, tuple[str, str]] = {}
+        for source, expected in self._expected.items():
+            with self._record_failure(source.site):
+                for database, advice in _find_missing(source, expected, target):
+                    found[database.name] = database.location, advice
+        for name, (_, advice) in found.items():
+            echo(f"warning: the source's database {name} is missing from this promotion. {advice}", err=True)
+        for problem in self._problems:
+            echo(
+                f"warning: could not check whether a database is missing here ({problem}). Compare `raftstorage "
+                "database list` with `raftstorage backup list LOCATION`",
+                err=True,
+            )
+        return {name: location for name, (location, _) in found.items()}, not self._problems
+
+
+def _find_missing(
+    source: SiteCatalog, sources: Sequence[SiteDatabase], target: SiteCatalog
+) -> Iterator[tuple[SiteDatabase, str]]:
+    """Yield each of `sources` that has no promoted replica at `target`, with advice.
 
     A database of the same name is no proof: it may be another database, or may never have begun to replicate.
-    Raises the errors of `SiteCatalog`.
     """
-    sources = [each for each in source.list_databases() if each.id and not each.is_fenced]
     targets = target.list_databases()
     pairs = pair_databases(source, sources, target, targets)
     for database in sources:
@@ -36,7 +84,7 @@ def _describe_copy(database: SiteDatabase, site: str, existing: Sequence[SiteDat
     location = join_database(site, name)
     create = _format_command(site, "database", "create", name, "--if-missing")
     if is_backup(database.location):
-        # A prune can remove the cuts that record the database's name, but leaves its own location alone.
+        # In later cuts, the name may mean another database. No prune changes this database's own location.
         copy = _format_command(location, "restore", database.location.removeprefix(BACKUP_PREFIX), "--allow-empty")
     else:
         follow = _format_command(location, "follow", database.location)

@@ -19,10 +19,10 @@ from raftstorage.ops.output.errors import EXIT_NO_RESPONSE, CommandError
 from raftstorage.ops.output.terminal import echo
 from raftstorage.ops.sites.decision import Decision, decide_cluster_promotion
 from raftstorage.ops.sites.fencing import NotPrimary, describe_distrust, require_switchover_source
-from raftstorage.ops.sites.missing import find_missing_databases
+from raftstorage.ops.sites.missing import MissingDatabaseCheck
 from raftstorage.ops.sites.pairing import SiteCatalog, SiteDatabase, pair_databases
 from raftstorage.ops.sites.promote import Switchover, new_takeover_id
-from raftstorage.ops.sites.replicator import EXPECTED_ERRORS, switch_source
+from raftstorage.ops.sites.replicator import switch_source
 from raftstorage.proto.addresses import join_database, split_database
 from raftstorage.proto.databases import DEFAULT_DATABASE
 from raftstorage.proto.sites import is_backup
@@ -93,10 +93,13 @@ class ClusterPromotion:
                 raise _explain(decision, failure, min(split_from.values()))
             echo(f"a planned switchover is not possible: {failure}", err=True)
             remaining = [each for each in self._target.list_databases() if each.is_following] + remaining
-        # A planned switchover has compared the sites' databases already. A promotion may erase the source.
-        sources = self._list_sources(databases[0]) if failure is not None else None
+        # A planned switchover has compared the sites' databases already.
+        is_planned = bool(following) and failure is None
+        check = None
+        if force and not is_planned:
+            check = MissingDatabaseCheck(self._list_sources(databases[0]), self._open_source)
         failures = self._promote_each(remaining, promote_database)
-        missing, is_checked = ({}, bool(following)) if sources is None else self._report_missing(sources)
+        missing, is_checked = check.report(self._target) if check else ({}, is_planned)
         roles = {each.id: get_site_role(self._open_here(each.location)) for each in databases}
         forced = [
             split_from[each.id]
@@ -134,30 +137,8 @@ class ClusterPromotion:
         cluster = self._open_here(default.location)
         role = get_site_role(cluster)
         stored = "" if describe_distrust(cluster, role) else role.site
-        return [each for each in ([stored, self._site] if is_backup(stored) else [self._site or stored]) if each]
-
-    def _report_missing(self, sources: Sequence[str]) -> tuple[dict[str, str], bool]:
-        """Warn of the databases that were left out.
-
-        Returns their locations by name, and whether all `sources` could be read.
-        """
-        found: dict[str, tuple[str, str]] = {}
-        problems = [] if sources else ["the default database has no source that this command may open"]
-        for site in sources:
-            try:
-                for database, advice in find_missing_databases(self._open_source(site), self._target):
-                    found[database.name] = database.location, advice
-            except EXPECTED_ERRORS as error:
-                problems.append(f"cannot read {site}: {error}")
-        for name, (_, advice) in found.items():
-            echo(f"warning: the source's database {name} is missing from this promotion. {advice}", err=True)
-        for problem in problems:
-            echo(
-                f"warning: could not check whether a database is missing here ({problem}). Compare `raftstorage "
-                "database list` with `raftstorage backup list LOCATION`",
-                err=True,
-            )
-        return {name: location for name, (location, _) in found.items()}, not problems
+        sites = [stored, self._site] if is_backup(stored) else [self._site or stored]
+        return [each for each in sites if each]
 
     def _complete_until(self, database: SiteDatabase) -> bytes:
         """Return the time, as a tid, up to which a database is known to have all transactions of its source."""

@@ -6,9 +6,11 @@ import json
 import re
 import shlex
 from contextlib import ExitStack
+from pathlib import Path
 
 import pytest
 from raftstorage.client.cluster.catalog import Catalog
+from raftstorage.ops.backups import cleanup
 from raftstorage.ops.connect.storages import ClusterConnections
 from raftstorage.ops.sites.promote_all import ClusterPromotion
 from raftstorage.ops.sites.replicator import Replicator, reserve_as_secondary
@@ -57,6 +59,10 @@ class Sites(ExitStack):
         output = run("promote", "--cluster", self.south, "--all", "--force", "--gone", "--json")
         return json.JSONDecoder().raw_decode(output)[0], output
 
+    def read_backups(self, names):
+        directories = [Path(self.sources[name].removeprefix("backup:")) for name in names]
+        return {path: path.read_bytes() for each in directories for path in each.rglob("*") if path.is_file()}
+
     def take_advice(self, output, name):
         """Run the commands that `output` has for a database, and return the last command's target."""
         (advice,) = re.findall(f"database {name} is missing.*", output)
@@ -78,7 +84,7 @@ def sites(start_cluster, tmp_path):
     "source",
     ["pruned backup", *(pytest.param(each, marks=pytest.mark.thorough) for each in ("backup", "cluster"))],
 )
-def test_each_database_is_promoted_or_named_with_commands_that_recover_it(sites, source, tmp_path):
+def test_each_database_is_promoted_or_named_with_commands_that_recover_it(sites, source, monkeypatch):
     sites.fill(*PRESENT[1:], *MISSING, from_backup=source != "cluster")
     sites.follow(sites.sources["replicated"], sites.create("replicated")).catch_up()
     sites.follow(sites.sources["begun"], sites.create("begun"))
@@ -93,8 +99,11 @@ def test_each_database_is_promoted_or_named_with_commands_that_recover_it(sites,
     assert result["source_checked"]
     assert result["missing_databases"] == {name: sites.sources[name] for name in (*MISSING, "empty")}
     if source == "pruned backup":
-        for _ in range(2):
-            run("backup", sites.backup, "--cluster", sites.south, "--all", "--keep", "0d")
+        monkeypatch.setattr(cleanup, "GRACE_SECONDS", 0.0)
+        before = sites.read_backups(MISSING)
+        run("backup", sites.backup, "--cluster", sites.south, "--all", "--keep", "0d")
+        run("backup", "prune", sites.backup, "--keep", "0d")
+        assert sites.read_backups(MISSING) == before != {}
     locations = {name: f"{sites.south}/{name.replace('renamed', 'old-name')}" for name in PRESENT}
     locations |= {name: sites.take_advice(output, name) for name in MISSING}
     sites.take_advice(output, "empty")
@@ -122,6 +131,24 @@ def test_a_replica_that_appears_during_the_promotion_is_named(sites, monkeypatch
     assert "Run this command again" in output
     assert "late" in sites.promote()[0]["databases"]
     assert read_entries(f"{sites.south}/late") == ("late",)
+
+
+def test_a_backup_that_starts_with_the_promotion_hides_no_database(sites, monkeypatch):
+    def back_up_afterwards(*args):
+        monkeypatch.undo()
+        failures = ClusterPromotion._promote_each(*args)
+        run("backup", sites.backup, "--cluster", sites.south, "--all")
+        return failures
+
+    sites.fill("absent")
+    monkeypatch.setattr(ClusterPromotion, "_promote_each", back_up_afterwards)
+    assert set(sites.promote()[0]["missing_databases"]) == {"absent", "empty"}
+
+
+def test_a_database_is_named_although_all_replicas_were_promoted_before(sites):
+    sites.fill("absent")
+    run("promote", "--cluster", sites.south, "--force")
+    assert set(sites.promote()[0]["missing_databases"]) == {"absent", "empty"}
 
 
 @pytest.mark.parametrize("source", ["backup", pytest.param("cluster", marks=pytest.mark.thorough)])
