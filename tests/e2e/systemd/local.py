@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import shlex
 import shutil
 import subprocess
 import sys
@@ -61,6 +62,10 @@ class LocalMachines(Machines):
             text=True,
         )
         return done.returncode, done.stdout.strip()
+
+    def run_as(self, login: str, commands: str) -> str:
+        # The mocks are shell functions, so a new shell would run this machine's real `systemctl`.
+        return self.run(f"ssh {login} {shlex.quote(commands)}")
 
     def replace_nodes(self, *numbers: int) -> None:
         for number in numbers:

@@ -31,7 +31,11 @@ systemd-run() (
 systemctl() {
     local id=${*: -1} ports=($PORTS)
     id=${id#*@}
-    [ "$1" != enable ] || return 0
+    case $1 in
+        enable) return 0 ;;
+        stop | disable | restart) ;;
+        *) echo "the mock of systemctl does not support $1" >&2 && return 1 ;;
+    esac
     # The node holds the lock until it exits.
     flock -n lock true || { kill -"${SIGNAL:-TERM}" "$(cat pid)" && flock lock true; }
     [ "$1" = restart ] || return 0
