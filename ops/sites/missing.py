@@ -16,7 +16,7 @@ from raftstorage.proto.sites import BACKUP_PREFIX, is_backup
 class MissingDatabaseCheck:
     """Compares a promoted site with its `sources`, which are a backup, a cluster or both.
 
-    Create it before the promotion. The promoted site may continue the backup at once, and the backup then lists a
+    Create it before the promotion. The promoted site may continue the backup immediately, which then lists a
     missing database as dropped.
     """
 

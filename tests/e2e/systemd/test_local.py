@@ -1,4 +1,4 @@
-"""Commands for a local machine reach its mocks and its directory, never those of the machine that runs the test."""
+"""Commands for a local machine reach its mocks and its directory, never the real programs and paths."""
 
 from __future__ import annotations
 
