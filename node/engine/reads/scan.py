@@ -17,6 +17,8 @@ from raftstorage.proto.tids import next_tid
 MAX_SCAN_ITEMS = 300
 #: If an object has more revisions than this, a scan seeks to its latest revision instead of reading them all.
 MAX_SCANNED_REVISIONS = 16
+#: The same limit for a scan that needs only the oids, and seeks to the next object.
+MAX_STEPS_PER_OID = 2
 
 
 class Scanner:
@@ -43,11 +45,11 @@ class Scanner:
         if before and before <= (packed := max(self._state.pack.tid, self._state.gaps.find_end(before))):
             raise PackedError(packed)
         page: list[pb.FoundRecord] = []
-        size = scanned = 0
+        size = 0
         scan = BoundedScan(self._state.store, "records")
-        oid = _find_oid(scan, start)
-        while oid and scanned < MAX_SCAN_ITEMS:
-            scanned += 1
+        for scanned, oid in enumerate(_scan_oids(scan, start)):
+            if scanned >= MAX_SCAN_ITEMS:
+                return page, oid
             large = 0
             try:
                 revision = self._reader.load_before(oid, before or MAX_ID, max_data_bytes)
@@ -59,12 +61,11 @@ class Scanner:
             if revision is not None and revision.data is not None:
                 size += len(revision.data) + large + 60
                 if page and size > max_bytes:
-                    break
+                    return page, oid
                 record = pb.Record(data=revision.data, serial=revision.serial)
                 record.next_serial = revision.next_serial or b""
                 page.append(pb.FoundRecord(oid=oid, record=record, large=large))
-            oid = _find_oid(scan, oid + MAX_ID + b"\0")
-        return page, oid or (scan.paused_at[:8] if page else scan.paused_at)
+        return page, scan.paused_at[:8] if page else scan.paused_at
 
     def scan_unchanged(
         self, start: bytes, budget: int, is_known: Callable[[bytes], bool] = lambda oid: False
@@ -176,6 +177,19 @@ class Scanner:
         return found, scan.paused_at and next_tid(scan.paused_at)
 
 
-def _find_oid(scan: BoundedScan, start: bytes) -> bytes:
-    """Return the oid of the first record from `start`, visible or not, or b"" if the scan ends or pauses."""
-    return next(scan.forward(start), (b"",))[0][:8]
+def _scan_oids(scan: BoundedScan, start: bytes) -> Iterator[bytes]:
+    """Yield each oid that has a record from `start`, visible or not. The scan pauses beyond the last such oid."""
+    oid, revisions = b"", 0
+    while True:
+        for key, _sealed in scan.forward(start):
+            if key[:8] != oid:
+                oid, revisions = key[:8], 0
+                yield oid
+            revisions += 1
+            if revisions > MAX_STEPS_PER_OID:
+                start = oid + MAX_ID + b"\0"
+                break
+        else:
+            if oid and scan.paused_at.startswith(oid):
+                scan.paused_at = b"" if oid == MAX_ID else prefix_end(oid)
+            return

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from bisect import bisect_right
 from contextlib import closing
 
 import pytest
@@ -87,16 +88,36 @@ def test_packs_among_deleted_keys_leave_exactly_the_current_records(store, seed)
         while start:
             page, start = engine.scanner.scan_unchanged(start, chance.randint(1, 9))
             unchanged += page
-        assert unchanged == list(current)
+        assert unchanged == list_current_oids(engine, chance) == list(current)
         while engine.packs.pack_step(chance.randint(1, 30)):
             pass
         assert [key for key, _ in store.scan("records", b"")] == [oid + tid for oid, tid in current.items()]
         assert {key for key, _ in store.scan("transactions", b"")} == {*current.values(), engine.last_tid}
-        listed, start = [], p64(0)
-        while start:
-            page = finish(
-                current_records(engine, pb.CurrentRecords(start=start, max_bytes=chance.randint(1, 200)))
-            ).current
-            listed, start = listed + [each.oid for each in page.records], page.next
-            assert len(start) in (0, 8)
-        assert listed == list(current)
+        assert list_current_oids(engine, chance) == list(current)
+
+
+def list_current_oids(engine, chance):
+    listed, start = [], p64(0)
+    while start:
+        request = pb.CurrentRecords(start=start, max_bytes=chance.choice((1, 200, 5000)))
+        page = finish(current_records(engine, request)).current
+        listed, start = listed + [each.oid for each in page.records], page.next
+        assert len(start) in (0, 8)
+    return listed
+
+
+def test_seeks_find_the_floor_whichever_tables_hold_an_object(store, seed):
+    """Conflict checks seek through the Bloom filters, so their results must not depend on a replica's tables."""
+    chance, live = random.Random(seed), set()
+    for _ in range(4):
+        added = {p64(chance.randrange(3000)) + p64(chance.randrange(9)) for _ in range(4000)}
+        deleted = chance.sample(sorted(live), len(live) // 2)
+        store.write([("records", key, key) for key in added] + [("records", key, None) for key in deleted])
+        ordered = [b"", *sorted(live := (live | added).difference(deleted))]
+        if chance.random() < 0.8:
+            store.flush()
+        keys = [p64(oid) + p64(chance.randrange(9)) for oid in range(0, 3000, chance.choice((1, 3, 11)))]
+        floors = [ordered[bisect_right(ordered, key) - 1] for key in keys]
+        expected = [floor if floor[:8] == key[:8] else None for key, floor in zip(keys, floors, strict=True)]
+        assert store.floor_keys("records", keys) == expected
+        assert store.floor_items("records", keys) == [key and (key, key) for key in expected]
