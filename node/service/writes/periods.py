@@ -18,6 +18,7 @@ from contextlib import suppress
 from math import ceil, inf
 from typing import NamedTuple
 
+from raftstorage.node.engine.store.kv import SkipLimitExceeded
 from raftstorage.node.peers.clock import ClockReport, read_uptime
 from raftstorage.node.raft.types import NotLeader
 from raftstorage.node.replica.database import DatabaseDriver
@@ -44,6 +45,8 @@ MAX_OVERRULED_DRIFT_SECONDS = 2 * MAX_CLOCK_SKEW_SECONDS
 MIN_PLAUSIBLE_TIME = 1_577_836_800.0
 #: The search for a gap between tids runs on the event loop. After this many seeks, no tid counts as right.
 MAX_GAP_SEEKS = 1000
+#: Likewise if one seek would skip more keys that a pack has deleted. A period then includes the packed history.
+MAX_SKIPPED_KEYS = 100_000
 #: The monotonic clock without the time for which the machine slept. Linux and macOS name it differently.
 _AWAKE_CLOCK = getattr(time, "CLOCK_UPTIME_RAW", time.CLOCK_MONOTONIC)
 
@@ -154,7 +157,8 @@ class PeriodRecorder:
             if is_return and step.tid <= current.tid:
                 current.period.start = step.tid
             elif not step.seconds:
-                current.period.start = max(current.period.start, self._find_tid_before(before))
+                with suppress(SkipLimitExceeded):
+                    current.period.start = max(current.period.start, self._find_tid_before(before))
         if is_return:
             self._cancel_step(command, now)
             return
@@ -234,16 +238,21 @@ class PeriodRecorder:
         """
         if now < MIN_PLAUSIBLE_TIME:
             return check.last
+        try:
+            return self._find_gap(check, now, error, watched_after)
+        except SkipLimitExceeded:
+            return Z64
+
+    def _find_gap(self, check: _Check, now: float, error: float, watched_after: bytes) -> bytes:
         latest, tid = self._find_tid_before(now), check.last
         # In a dispute, another voter's clock may agree with the tids.
         if check.report.is_disputed or _is_overruled_drift(check, error):
             return latest
-        store = self._driver.engine.state.store
-        tid, _ = next(store.scan("transactions", next_tid(watched_after)), (tid, b""))
+        tid = self._find_tid_from(next_tid(watched_after)) or tid
         start = Z64
         for _ in range(MAX_GAP_SEEKS):
             seconds = tid_to_seconds(tid) - error + 1
-            first, _ = next(store.scan("transactions", timestamp_tid(seconds)), (tid, b""))
+            first = self._find_tid_from(timestamp_tid(seconds)) or tid
             if first < tid:
                 tid = first
             elif (tid := self._find_tid_before(seconds)) == Z64:
@@ -254,6 +263,10 @@ class PeriodRecorder:
                     return start
         return Z64
 
+    def _find_tid_from(self, start: bytes) -> bytes:
+        store = self._driver.engine.state.store
+        return next(store.scan("transactions", start, max_skipped=MAX_SKIPPED_KEYS), (b"",))[0]
+
     def _find_tid_before(self, now: float) -> bytes:
-        found = next(self._driver.engine.state.store.scan_back("transactions", timestamp_tid(now)), None)
-        return Z64 if found is None else found[0]
+        store = self._driver.engine.state.store
+        return next(store.scan_back("transactions", timestamp_tid(now), max_skipped=MAX_SKIPPED_KEYS), (Z64,))[0]

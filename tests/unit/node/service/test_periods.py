@@ -4,13 +4,16 @@ from __future__ import annotations
 
 import random
 from bisect import bisect_right
+from contextlib import closing
 from itertools import product
 from math import inf
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
 from raftstorage.node.engine.copies.periods import apply_periods, list_periods
+from raftstorage.node.engine.store.rocksdb import RocksStore
 from raftstorage.node.peers.clock import ClockReport
 from raftstorage.node.service.writes.periods import PeriodRecorder
 from raftstorage.proto import CONFIRMED_TIME_LEVEL, PERIODS_LEVEL
@@ -40,8 +43,8 @@ class MockNode:
         self.times: list[float] = []
         self.backup: Periods = ()
         store = SimpleNamespace(
-            scan=lambda _, start: ((tid, b"") for tid in self.tids if tid >= start),
-            scan_back=lambda _, start: ((tid, b"") for tid in reversed(self.tids) if tid <= start),
+            scan=lambda _, start, max_skipped: ((tid, b"") for tid in self.tids if tid >= start),
+            scan_back=lambda _, start, max_skipped: ((tid, b"") for tid in reversed(self.tids) if tid <= start),
         )
         self.state: Any = SimpleNamespace(
             last_tid=Z64, periods=pb.PeriodsCommand(), store=store, shared=SimpleNamespace(format=0)
@@ -118,6 +121,24 @@ def test_a_clock_may_change_during_a_restart(error: int, hours: int, at_fault: b
     assert node.list_doubtful()[0] > (
         5 if error > 0 and (at_fault or not at_correction) else 0 if at_correction else 2
     )
+
+
+@pytest.mark.parametrize(("max_skipped", "first_doubtful_hour"), [(1000, 5), (10, 0)])
+def test_a_period_is_widened_rather_than_dated_across_many_deleted_transactions(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, max_skipped: int, first_doubtful_hour: int
+) -> None:
+    monkeypatch.setattr("raftstorage.node.service.writes.periods.MAX_SKIPPED_KEYS", max_skipped)
+    node = MockNode()
+    node.run(5)
+    node.set_error(2 * HOUR, restarts=True)
+    node.run(6)
+    with closing(RocksStore(tmp_path / "db")) as node.state.store:
+        deleted = [int.from_bytes(tid) + at for tid in node.tids for at in range(1, 50)]
+        node.state.store.write([("transactions", tid.to_bytes(8), None) for tid in deleted])
+        node.state.store.write([("transactions", tid, b"") for tid in node.tids])
+        node.set_error(0, restarts=True)
+        node.run(5)
+    assert int(node.list_doubtful()[0]) == first_doubtful_hour
 
 
 @pytest.mark.parametrize(("after_pause", "at_correction"), product([False, True], repeat=2))
