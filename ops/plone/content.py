@@ -11,6 +11,8 @@ from .errors import Refusal
 
 #: The annotation that has an item's comments.
 CONVERSATION_KEY = "plone.app.discussion:conversation"
+#: The child that has a folder's workflow policy. It has nothing for visitors to see.
+WORKFLOW_POLICY_ID = ".wf_policy_config"
 
 
 def is_content(item: Any) -> bool:
@@ -39,6 +41,14 @@ def walk(item: Any) -> Iterator[Any]:
     for child in item.objectValues() if item.isPrincipiaFolderish else ():
         if is_content(child):
             yield from walk(child)
+
+
+def walk_objects(item: Any) -> Iterator[Any]:
+    """Yield `item` and all objects below it, also those that are not content, such as Zope's files and scripts."""
+    yield item
+    for name in item.objectIds() if getattr(aq_base(item), "isAnObjectManager", False) else ():
+        if name != WORKFLOW_POLICY_ID and hasattr(aq_base(child := item._getOb(name)), "getPhysicalPath"):
+            yield from walk_objects(child)
 
 
 def find_site(app: Any, path: str) -> Any:

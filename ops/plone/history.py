@@ -56,7 +56,9 @@ def locate_item(connection: Any, known: Revision) -> str | None:
     paths = []
     if known.intid is not None and (key := connection.get(known.intids_oid).refs.get(known.intid)) is not None:
         paths.append(key.path)
-    if known.catalog_oid is not None:
+    if known.catalog_oid is None:
+        paths.append(known.path)
+    else:
         paths.append(find_cataloged_path(connection.get(known.catalog_oid), known.uid))
     for path in filter(None, paths):
         item = get_item(connection, path)
@@ -70,12 +72,15 @@ class History:
 
     Attributes:
         end: The `before` of the latest snapshot.
+        packed: The tid of the last pack. Snapshots before this tid can lack any object.
         gaps: By UID, why `find_last_revision` could not read a snapshot, and so may have missed a revision.
         load_error: Why the installed code could not load the snapshot at which `list_occupants` stopped.
     """
 
     def __init__(self, db: Any, site_path: str) -> None:
         self.end = next_tid(db.lastTransaction())
+        storage = db.storage.base if type(db.storage).__module__ == "zc.zlibstorage" else db.storage
+        self.packed: bytes = getattr(storage, "lastPack", lambda: Z64)()
         self.gaps: dict[str, str] = {}
         self.load_error: Unreadable | None = None
         self._db, self._site_path = db, site_path
@@ -124,7 +129,10 @@ class History:
                 self.load_error = error
 
     def find_last_revision(self, known: Revision, before: bytes | None = None) -> Revision:
-        return self.find_last_revisions([known], before)[0]
+        """Return the last revision of an item, also if its ids have changed. `before` limits the history."""
+        while (last := self.find_last_revisions([known], before)[0]) != known:
+            known = last  # its path or ids may find a still later revision
+        return last
 
     def find_last_revisions(self, items: list[Revision], before: bytes | None = None) -> list[Revision]:
         """Return the last revision, at any path, of each item of one snapshot. `before` limits the history.

@@ -1,7 +1,8 @@
 """Removes what cannot be recovered from a historical item, so that the rest can be copied.
 
-Old sites have leftovers that Plone tolerates, such as the data of removed add-ons. A child, an annotation, a field
-or a version is removed only if a trial copy of it fails. The changes stay in the historical connection's memory.
+Old sites have leftovers that Plone tolerates, such as the data of removed add-ons. A child, an annotation, a
+field, a version or a relation is removed only if a trial copy of it fails. The changes stay in the historical
+connection's memory.
 """
 
 from collections.abc import Callable
@@ -9,6 +10,8 @@ from typing import Any
 
 from Acquisition import aq_base, aq_parent
 from Products.CMFEditions.ZVCStorageTool import ZVCAwareWrapper
+from zc.relation.interfaces import ICatalog
+from zope.intid.interfaces import IIntIds
 
 from .content import CONVERSATION_KEY, get_path, is_content, list_tools, traverse
 from .copier import TrialCopier, map_counterparts
@@ -55,6 +58,8 @@ class LeftoverFilter:
             self._filter_annotations(item)
             self._filter_fields(item)
             self._filter_versions(item)
+            self._filter_relations(item)
+            complete_ordering(item)
 
     def _try_copy(self, value: object, item: Any) -> Unreadable | DirectReference | None:
         try:
@@ -90,8 +95,6 @@ class LeftoverFilter:
                 list(getattr(aq_base(item), "__annotations__", {}).items())
         except Unreadable as fault:
             del aq_base(item).__annotations__
-            for name, _ in list_children(item):  # a folder lists only the children that its annotations name
-                item.getOrdering().notifyAdded(name)
             self.losses.append(f"all annotations of {get_path(item)}, such as comments and ordering ({fault})")
 
     def _filter_annotations(self, item: Any) -> None:
@@ -110,6 +113,21 @@ class LeftoverFilter:
             if name not in ESSENTIAL_ATTRIBUTES and isinstance(fault := self._try_copy(value, item), Unreadable):
                 delattr(aq_base(item), name)
                 self.losses.append(f"the attribute {name} of {get_path(item)} ({fault})")
+
+    def _filter_relations(self, item: Any) -> None:
+        intids, relations = map(self._old_site.getSiteManager().getUtility, (IIntIds, ICatalog))
+        if (intid := intids.queryId(item)) is None:
+            return
+        for direction in ("from", "to"):
+            for token in list(relations.findRelationTokens({f"{direction}_id": intid})):
+                key = intids.refs.get(token)
+                fault = (
+                    Unreadable("its integer id is missing") if key is None else self._try_copy(key.object, item)
+                )
+                # A relation refers directly to its source. An incoming relation is only read, and not copied.
+                if isinstance(fault, Unreadable) or (fault and direction == "from"):
+                    relations.unindex_doc(token)
+                    self.losses.append(f"a relation {direction} {get_path(item)} ({fault})")
 
     def _filter_versions(self, item: Any) -> None:
         if (history_id := self._old_site.portal_historyidhandler.queryUid(item, None)) is None:
@@ -143,6 +161,13 @@ class LeftoverFilter:
         if fault := self._try_copy((history, versions), item):
             raise fault
         return losses
+
+
+def complete_ordering(folder: Any) -> None:
+    """Append the children that the ordering of `folder` omits. Plone still serves such children."""
+    if names := {name for name, _ in list_children(folder)}:
+        for name in sorted(names.difference(folder.objectIds())):
+            folder.getOrdering().notifyAdded(name)
 
 
 def list_children(item: Any) -> list[tuple[str, Any]]:

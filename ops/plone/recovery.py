@@ -19,7 +19,17 @@ from zope.intid.interfaces import IIntIds
 from zope.keyreference.interfaces import IKeyReference
 
 from .access import apply_changed_workflow, describe_local_roles, describe_public, is_public
-from .content import find_live, get_annotation, get_path, is_content, list_comments, list_tools, traverse, walk
+from .content import (
+    find_live,
+    get_annotation,
+    get_path,
+    is_content,
+    list_comments,
+    list_tools,
+    traverse,
+    walk,
+    walk_objects,
+)
 from .copier import Copier, map_counterparts
 from .errors import ParentDeleted, Refusal
 
@@ -68,6 +78,7 @@ class Recovery:
         # Relations need the integer ids of all items, and the catalog needs the relations.
         pairs = list(zip(self._old_items, walk(parent[name]), strict=True))
         for old, new in pairs:
+            self._release_stale_intid(old)
             self._register(self._old_intids.queryId(old), new)
             self._restore_versions(new, copier)
             self._restore_redirects(old, new)
@@ -78,7 +89,7 @@ class Recovery:
         registered = [(old, new) for old, new in pairs if self._old_intids.queryId(old) is not None]
         for old, new in registered:
             self._restore_outgoing_relations(old, new, copier)
-        for _, new in pairs:
+        for new in walk(parent[name]):  # the catalog also has an entry for each shared asset in each language
             self._index(new)
         for old, new in registered:
             self._restore_incoming_relations(old, new)
@@ -95,7 +106,7 @@ class Recovery:
             if change := apply_changed_workflow(self._old_site, old, self._site, new):
                 self.workflow_changes.append(change)
         formerly_private = {get_path(new) for old, new in pairs + comments if not is_public(old)}
-        items = [*walk(pairs[0][1]), *(new for _, new in comments)]  # includes shared assets
+        items = [*walk_objects(pairs[0][1]), *(new for _, new in comments)]  # includes shared assets
         self.public = list(describe_public(items, formerly_private))
         self.local_roles = list(describe_local_roles(self._site, (new for _, new in pairs)))
 
@@ -125,8 +136,9 @@ class Recovery:
         old_parent, old_name = aq_parent(self._old), self._old.getId()
         if parent.UID() != old_parent.UID():
             return
-        siblings = list(old_parent.objectIds())
-        earlier = [each for each in siblings[: siblings.index(old_name)] if each in parent]
+        # A folder's ordering can omit some of its children.
+        siblings, present = [*old_parent.objectIds(), old_name], set(parent.objectIds())
+        earlier = [each for each in siblings[: siblings.index(old_name)] if each in present]
         if hasattr(ordering := parent.getOrdering(), "moveObjectToPosition"):
             position = parent.getObjectPosition(earlier[-1]) + 1 if earlier else 0
             ordering.moveObjectToPosition(name, position, suppress_events=True)
@@ -135,6 +147,14 @@ class Recovery:
                 parent.setDefaultPage(name)
             else:
                 self.losses.append(f"the default page setting of {get_path(parent)}, which now has another view")
+
+    def _release_stale_intid(self, old: Any) -> None:
+        """Unregister a child that the deletion's events missed. A move without events changes the serial."""
+        if (intid := self._old_intids.queryId(old)) is None or (key := self._intids.refs.get(intid)) is None:
+            return
+        is_child = old is not self._old and is_content(key.object)
+        if is_child and (key.object.UID(), key.object._p_serial) == (old.UID(), old._p_serial):
+            del self._intids.refs[intid], self._intids.ids[key]
 
     def _register(self, intid: int | None, new: Any) -> None:
         """Give an item or a relation its former integer id, by which relations refer to it."""
@@ -206,8 +226,6 @@ class Recovery:
             return
         for name in ("_tree", "_count", "_mt_index", "__annotations__"):
             setattr(new, name, getattr(aq_base(other), name))
-        for item in walk(new):  # the catalog has an entry for each asset in each language
-            self._index(item)
 
     def _index(self, new: Any) -> None:
         getQueue().index(new)  # indexObject() would change the modification date

@@ -29,6 +29,11 @@ class Selection:
         chosen, self._skipped = self._choose_item(self._path, before)
         if chosen is None:
             raise Refusal(self._explain_absence())
+        if chosen.before <= history.packed and not options.backup:
+            raise Refusal(
+                f"a pack has removed the history before {format_tid_time(history.packed)}. Give a later time with "
+                "--at, or use --backup"
+            )
         self.revision = chosen
         self._last = history.find_last_revision(chosen)
         if path := history.find_in_other_site(self._last):
@@ -47,7 +52,11 @@ class Selection:
             notes.append(f"The item was moved from {self._path} to {self.revision.path}")
         if self._last.before > self.revision.before:
             notes.append(f"Changes after --at are not recovered. The item {self._describe_fate(self._last)}")
-        elif self._last.before == self._history.end or self.revision.uid in self._history.gaps:
+        elif (
+            self._last.before == self._history.end
+            or self.revision.uid in self._history.gaps
+            or (self._last.intid is None and self._last.catalog_oid is None)  # no registry would show a move
+        ):
             notes.append("The deletion was not found, so the item may have had later changes")
         return notes
 

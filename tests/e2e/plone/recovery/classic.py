@@ -14,6 +14,8 @@ from unittest import mock
 import transaction
 from AccessControl.PermissionRole import rolesForPermissionOn
 from Acquisition import aq_base
+from OFS.Folder import manage_addFolder
+from OFS.Image import manage_addFile
 from persistent import Persistent
 from plone import api
 from plone.app.discussion.interfaces import IConversation
@@ -22,6 +24,9 @@ from plone.dexterity.content import Item
 from plone.namedfile.file import NamedBlobFile
 from plone.uuid.interfaces import IMutableUUID
 from raftstorage.client.errors import ClientDisconnected
+from z3c.relationfield.event import _setRelation
+from z3c.relationfield.relation import RelationValue
+from zc.relation.interfaces import ICatalog
 from ZODB.Connection import Connection
 from ZODB.POSException import POSKeyError, StorageError
 from zope.annotation.interfaces import IAnnotations
@@ -67,7 +72,7 @@ def list_versions(item: Any) -> list[str]:
 def install_mock_addon(module_name: str) -> Iterator[Any]:
     """Yield a module with classes and a marker interface, which cannot be imported afterwards."""
     addon: Any = ModuleType(module_name)
-    for name, base in (("Record", Persistent), ("Value", object), ("Content", Item)):
+    for name, base in (("Record", Persistent), ("Value", object), ("Content", Item), ("Relation", RelationValue)):
         setattr(addon, name, type(base)(name, (base,), {"__module__": module_name}))
     addon.IMarker = InterfaceClass("IMarker", (Interface,), __module__=module_name)
     sys.modules[module_name] = addon
@@ -120,6 +125,30 @@ def check_incomplete_registries(app: Any, folder: Any) -> None:
         remove(page)
         preview_and_commit(app, f"{get_path(folder)}/{name}")
         assert folder[f"no-{name}"].description == "last"
+
+
+def check_rebuilt_integer_ids(app: Any, folder: Any) -> None:
+    """A move is followed across a change of the integer id. A mock hides the catalog, as a mount point does."""
+    edit(add(folder, "Document", "old"), "outdated")
+    edit(page := api.content.rename(folder["old"], "middle"), "outdated too")
+    getUtility(IIntIds).unregister(page)
+    getUtility(IIntIds).register(page)
+    transaction.commit()
+    edit(api.content.rename(page, "new"), "last")
+    remove(folder["new"])
+    with mock.patch("raftstorage.ops.plone.history.get_catalog", return_value=None):
+        output = preview_and_commit(app, f"{get_path(folder)}/old")
+    assert [each.description for each in folder.objectValues()] == ["last"], output
+
+
+def check_move_without_events(app: Any, folder: Any) -> None:
+    """A script's move can leave both registries stale. The page must not be duplicated."""
+    edit(page := add(folder, "Document", "old"), "outdated")
+    folder._delObject("old", suppress_events=True)
+    page.id = "new"
+    folder._setObject("new", aq_base(page), suppress_events=True)
+    output = preview_and_commit(app, f"{get_path(folder)}/old")
+    assert list(folder.objectIds()) == ["new"], output
 
 
 def check_changed_uid(app: Any, folder: Any) -> None:
@@ -177,6 +206,18 @@ def check_access_remarks(app: Any, folder: Any) -> None:
     assert "file (only in listings and searches)" in run_undelete(app, f"{path}/file")
     api.content.transition(folder, "publish")
     assert read_section(run_undelete(app, f"{path}/file"), PUBLIC) == [f"{path}/file (was NOT public before)"]
+
+
+def check_zope_objects(app: Any, folder: Any) -> None:
+    """Objects that were added in Zope's management interface can be public too."""
+    path = get_path(inner := add(folder, "Folder", "inner"))
+    manage_addFolder(inner, "static")
+    for name in ("closed", "open"):
+        manage_addFile(inner["static"], name, b"data")
+    inner["static"]["open"].manage_permission("View", ["Anonymous"])
+    remove(inner)
+    output = preview_and_commit(app, path)
+    assert read_section(output, PUBLIC) == [f"{path}/static/open (its folder is NOT public)"], output
 
 
 def check_workflow_edits(app: Any, folder: Any) -> None:
@@ -244,6 +285,40 @@ def check_removed_addon(app: Any, folder: Any) -> None:
         assert list_versions(inner[name]) == ["saved", *versions], (name, list_versions(inner[name]))
 
 
+def check_incomplete_ordering(app: Any, folder: Any) -> None:
+    """A page that its folder's ordering omits is still served. It returns alone or with the folder."""
+    path = get_path(inner := add(folder, "Folder", "inner"))
+    for name in ("alone", "omitted", "listed"):
+        api.content.transition(add(inner, "Document", name), "publish")
+    for name in ("alone", "omitted"):
+        inner.getOrdering().notifyRemoved(name)
+    remove(inner["alone"])
+    preview_and_commit(app, f"{path}/alone")
+    remove(inner)
+    output = preview_and_commit(app, path)
+    assert f"{path}/omitted (its folder is NOT public)" in read_section(output, PUBLIC), output
+    assert list(folder["inner"].objectIds()) == ["listed", "alone", "omitted"]
+
+
+def check_unreadable_relations(app: Any, folder: Any) -> None:
+    """Relations of a removed add-on's class are listed in both directions, and other relations return."""
+    path, other = get_path(page := add(folder, "Document", "page")), add(folder, "Document", "other")
+    api.relation.create(page, other, "relatedItems")
+    with install_mock_addon("mock_relation_addon") as addon:
+        intids = getUtility(IIntIds)
+        relations = [addon.Relation(intids.getId(target)) for target in (other, page)]
+        for source, relation in zip((page, other), relations, strict=True):
+            _setRelation(source, "custom", relation)
+        remove(page)
+        for relation in relations:
+            getUtility(ICatalog).unindex(relation)
+            intids.unregister(relation)
+    output = preview_and_commit(app, path)
+    losses = [line.split(" (")[0] for line in read_section(output, LOSSES)]
+    assert losses == [f"a relation from {path}", f"a relation to {path}"], output
+    assert [each.to_object for each in api.relation.get(source=folder["page"])] == [other]
+
+
 def check_unreadable_last_revision(app: Any, folder: Any) -> None:
     """An earlier, readable revision returns only on request."""
     with install_mock_addon("mock_marker_addon") as addon:
@@ -277,6 +352,7 @@ def check_failing_storage(app: Any, folder: Any) -> None:
 def check_checked_in_comment(app: Any, folder: Any) -> None:
     path = get_path(page := add(folder, "Document", "page"))
     add_comment(page)
+    api.relation.create(page, add(folder, "Document", "related"), "relatedItems")
     transaction.commit()
     edit(copy := ICheckinCheckoutPolicy(page).checkout(folder), "checked in")
     ICheckinCheckoutPolicy(copy).checkin("")
@@ -291,6 +367,20 @@ def check_checked_in_comment(app: Any, folder: Any) -> None:
     assert list(conversation.keys()) == comments != []
     assert aq_base(conversation).__parent__ is aq_base(folder["page"])
     assert list_versions(folder["page"]) == versions
+
+
+def check_time_before_pack(app: Any, folder: Any) -> None:
+    """A revision that a pack has removed is no leftover, so the page must not return without it."""
+    path, db = get_path(page := add(folder, "Document", "page")), app._p_jar.db()
+    IAnnotations(page)["record"] = record = NamedBlobFile(b"data")
+    transaction.commit()
+    at = db.lastTransaction().hex()
+    record.filename = "changed"
+    transaction.commit()
+    db.pack()
+    remove(page)
+    assert "use --backup" in preview_and_commit(app, f"{path} --at {at}")
+    assert preview_and_commit(app, path).endswith("Committed.\n")
 
 
 CHECKS = [value for name, value in list(globals().items()) if name.startswith("check_")]
