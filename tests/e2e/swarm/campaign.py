@@ -11,7 +11,7 @@ from urllib.parse import urlsplit
 import yaml
 
 from tests.e2e.swarm.host import Host
-from tests.e2e.swarm.images import BACKEND, STOCK_BACKEND
+from tests.e2e.swarm.images import STOCK_BACKEND
 from tests.kubernetes import manual
 from tests.kubernetes.api import Object
 from tests.kubernetes.machine import eventually
@@ -52,7 +52,7 @@ class Campaign:
         self._type(manual.block("keygen", "one-host.md"))
 
     def move(self) -> None:
-        first = manual.block("--alone", "one-host.md", PASSWORD=PASSWORD, BACKEND_IMAGE=BACKEND)
+        first = manual.block("--alone", "one-host.md", PASSWORD=PASSWORD)
         self._type(f"{first}\n(declare -p network; declare -f import_site) >shell-state")
         self._check_and_edit(self._find_site())
         report(self._type(". ./shell-state\n" + manual.block("--verify", "one-host.md")))
