@@ -1,12 +1,9 @@
 """Requests and bytes a day of an encrypted `backup --all --follow`: `python -m tests.bench.backup_traffic`.
 
 The job runs against a mock S3 bucket under a mock clock. Each row is scaled from a sample of passes, five seconds
-apart, on a backup that is a month old. Deletions are left out, because S3 does not bill them. With `--passes 120`:
-
-    Commits                        LIST      PUT   GET and HEAD   Downloads   Uploads
-    None                          1,200    2,900         23,000      0.3 GB      6 MB
-    500 bytes every 5 s           2,900   86,000         91,000      1.3 GB    1.3 GB
-    100 MB a day, spread evenly   2,900   81,000         88,000      1.5 GB    1.0 GB
+apart, on a backup that is a month old. Deletions are left out, because S3 does not bill them.
+docs/operations/object-stores.md has the results. Use an idle machine: the mock clock also runs during a pass, so
+slow passes change how many cleanups a sample has.
 
 Each further database adds at most its own row, and a longer `--every` reduces the requests. The rows omit blobs,
 which are uploaded once, and the weekly test restore, which reads the latest state.

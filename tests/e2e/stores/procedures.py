@@ -75,7 +75,7 @@ def choose_stores(work, server, kind):
 
 
 def run_printed(page, heading, addresses, locations):
-    """Run the commands of a section, with `locations` in place of the manual's buckets."""
+    """Run the commands of a section, with `locations` instead of the manual's buckets."""
     for line in read_blocks(f"operations/{page}", heading)[0].splitlines():
         words = shlex.split(re.sub(r"node-1:\S+", addresses, line))[1:]
         run(*(locations.get(word, word) for word in words))
