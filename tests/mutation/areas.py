@@ -298,8 +298,10 @@ SAFETY_AREAS = (
             """client/backup/locations client/backup/stores proto/stores/bucket proto/stores/directory
             proto/stores/window""",
             """proto/stores ops/backups/test_locations ops/backups/test_object_store*
-            ops/backups/test_concurrent_requests""",
+            ops/backups/test_concurrent_requests ops/backups/test_store_differences""",
         ),
+        Group("client/backup/uploads", "ops/backups/test_failed_uploads"),
+        Group("proto/stores/validation", "ops/backups/test_store_differences"),
         Group(
             "client/backup",
             """client/backup ops/backups/test_archive* ops/backups/test_cut* ops/backups/test_manifest*
