@@ -385,9 +385,14 @@ class _Run:
         future = timestamp_tid(source.complete_at + MAX_CLOCK_SKEW_SECONDS)
         is_confirmed = self.clock.is_time_confirmed and part.last <= future
 
+        def list_digests() -> Iterator[bytes]:
+            return (digest for digest, _ in self._archive.segment(part).blobs())
+
         def add(old: Manifest) -> Manifest | None:
             if old.last != begin or is_superseded(old, self._cluster):
                 return None  # another run has continued the backup
+            if part.blobs:
+                self._pending.require_protection(old, list_digests)
             is_final = part.last == self._point
             complete_at = source.complete_at if is_final else min(old.checked, source.complete_at)
             return replace(
@@ -481,7 +486,7 @@ class _Run:
                 if len(self._uploaded) >= MAX_REMEMBERED_UPLOADS:
                     self._uploaded.clear()
                 self._uploaded.add(digest)  # if this upload fails, so does the segment
-                if not self._pending.can_reuse(digest):
+                if not self._pending.try_reuse(digest):
                     store.move_in(path, blob_name(digest))
                     self._pending.add(digest)
         finally:

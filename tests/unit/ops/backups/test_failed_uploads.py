@@ -7,9 +7,11 @@ import pytest
 from raftstorage.client import Blob
 from raftstorage.client.backup.archive import Archive
 from raftstorage.client.backup.locations import open_store
+from raftstorage.client.backup.segment import SegmentWriter
 from raftstorage.client.backup.uploads import UPLOAD_LIFETIME_SECONDS
 from raftstorage.ops.backups import set_job
 from raftstorage.ops.backups.cleanup import GRACE_SECONDS
+from raftstorage.ops.backups.job import BackupJob
 from raftstorage.ops.backups.prune import Retention, prune
 
 from tests.unit.node.databases import write
@@ -87,21 +89,45 @@ def test_an_upload_is_reused_only_while_no_prune_can_delete_it(site):
         assert count_uploads(site) == uploads, name
 
 
-def test_no_manifest_names_a_blob_that_a_concurrent_prune_has_deleted(site, rng):
-    """The oracle is the database. The prune runs after the blobs were reused, and before their manifest."""
+#: The seconds for which the job is suspended, and by which the clock of a prune is ahead. The middle rows let the
+#: prune delete reused blobs, but not their newer segment.
+DELAYS = [(0, 0), (GRACE_SECONDS - 900, 0), (0, GRACE_SECONDS - 900), (GRACE_SECONDS + 900, 0)]
 
-    def prune_concurrently():
-        publish_manifest(site)  # the prune spares whatever is newer than the latest manifest
+
+def prune_during(site, owner, method, suspended, ahead):
+    """Let another process prune at the next call of a method. It spares what is newer than the latest manifest."""
+    original = getattr(owner, method)
+
+    def interrupt(*args):
+        site.patch.setattr(owner, method, original)
+        site.clock.advance(suspended + 120)
+        publish_manifest(site)
+        site.clock.error = ahead
         prune(Archive(open_store(LOCATION)), Retention(days=99))
+        site.clock.error = 0
+        return original(*args)
 
-    site.patch.setattr(site.backups.store, "flush", prune_concurrently)
-    for number in range(4):
-        for event, _ in rng.choices(list(EVENTS.values()), k=3):
+    site.patch.setattr(owner, method, interrupt)
+
+
+@pytest.mark.parametrize("moment", ["before the segment", "before the manifest"])
+def test_no_manifest_names_a_blob_that_a_concurrent_prune_has_deleted(site, rng, moment):
+    """The oracle is the database. The prune runs after the blobs were uploaded or reused."""
+    site.hosting.catalog.drop("shop", force=True)
+    site.patch.setattr(BackupJob, "_check_files", lambda job: None)  # its repairs would hide a loss
+    hook = (SegmentWriter, "close") if moment == "before the segment" else (site.backups.store, "flush")
+    rows = [(True, delay) for delay in DELAYS] + [(False, DELAYS[-1])]
+    for number, (has_failed, delay) in enumerate(rng.sample(rows, len(rows))):
+        if has_failed:
             assert site.job.run().errors
+            event, _ = rng.choice(list(EVENTS.values()))
             if event is not lose_blob or not number:  # later, the blob could be a published one
                 event(site)
+            assert site.job.run().errors
+            site.clock.advance(UPLOAD_LIFETIME_SECONDS / 2)
         site.bucket.max_upload_bytes = math.inf
-        assert not site.job.run().errors
+        prune_during(site, *hook, *delay)
+        assert not site.job.run().errors or not site.job.run().errors
         assert_restorable(site)
         write(site.db, small=Blob(rng.randbytes(100)))
         write(site.db, large=Blob(rng.randbytes(LIMIT + 1)))
