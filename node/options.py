@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import logging
 from collections.abc import Mapping
 from dataclasses import dataclass, fields
 from typing import Any
@@ -14,8 +15,11 @@ from raftstorage.proto.settings.node_flags import FLAGS, NodeConfig
 from raftstorage.proto.settings.upkeep import parse_separate_jobs
 from raftstorage.proto.stores.interface import StoreError
 from raftstorage.proto.stores.locations import open_blob_store, parse_location
+from raftstorage.proto.stores.validation import MistypedSetting
 from raftstorage.proto.transport.dialing import is_unicast_ip
 from raftstorage.proto.util.text import parse_boolean
+
+log = logging.getLogger(__name__)
 
 
 class OptionError(ValueError):
@@ -169,7 +173,9 @@ def _check_blob_store(name: str, location: str) -> None:
         if isinstance(parse_location(location), str):
             open_blob_store(location)
     except StoreError as error:
-        raise OptionError(f"{name}: {error}") from error
+        if not isinstance(error.__cause__, MistypedSetting):
+            raise OptionError(f"{name}: {error}") from error
+        log.warning("offloaded blobs cannot be read: %s", error)  # the node can serve everything else
 
 
 def _check_address(option: str, address: str, *, allow_any_port: bool = False) -> None:

@@ -63,6 +63,7 @@ class UpkeepOptions:
         follow += [f"--site-tls={flags.follow_tls}"] if flags.follow_tls else []
         if flags.check:  # a node that starts must serve its clients anyway, and `status` shows the job's error
             _check_bucket("--backup", flags.backup)
+            _check_bucket("--blob-store", flags.blob_store, BucketStore)
             if is_backup(flags.follow):
                 _check_bucket("--follow", flags.follow.removeprefix(BACKUP_PREFIX))
         return cls(
@@ -94,11 +95,11 @@ class _BackupBucket(BucketStore):
     variable_prefix = BACKUP_VARIABLE_PREFIX
 
 
-def _check_bucket(option: str, location: str) -> None:
-    """Raise OptionError if a variable for the backup's bucket has an invalid value. Sends no request."""
+def _check_bucket(option: str, location: str, store_class: type[BucketStore] = _BackupBucket) -> None:
+    """Raise OptionError if a variable for a bucket has an invalid value. Sends no request."""
     try:
         if isinstance(parse_location(location), str):
-            _BackupBucket(location)
+            store_class(location)
     except StoreError as error:
         # A missing variable is no error, because the check may run without the service's environment.
         if os.environ.keys() & re.findall(r"\b[A-Z]+_\w+", str(error)):

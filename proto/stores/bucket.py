@@ -41,7 +41,7 @@ from .settings import (
     read_overrides,
     use_environment,
 )
-from .validation import SettingsCheck
+from .validation import MistypedSetting, SettingsCheck
 
 log = logging.getLogger(__name__)
 P = ParamSpec("P")
@@ -139,7 +139,7 @@ class BucketStore:
             raise self.purpose.error(f"{self.name}: {self._no_credentials_message}")
         self._settings = SettingsCheck(scheme, self.variable_prefix)
         if mistake := self._settings.find_error():
-            raise self.purpose.error(f"{self.name}: {mistake}")
+            raise self.purpose.error(f"{self.name}: {mistake}") from MistypedSetting(mistake)
         try:
             import obstore
         except ImportError:
@@ -479,11 +479,14 @@ class BucketStore:
             return _call(request)
         if not self._health.is_working:
             self._require_response()
-        result = _start_call(request)
+        result, begun = _start_call(request), time.monotonic()
         while not _wait_for_call(result, retries.LISTING_CHECK_SECONDS):
             self._require_response()
             if not result.done():
                 self._warn_once(_SLOW_LISTING_WARNING)
+                is_overdue = time.monotonic() - begun >= retries.LISTING_STALL_SECONDS
+                if is_overdue and self._health.record_slow_listing():  # the caller retries, as after a timeout
+                    raise self._obstore.exceptions.GenericError("HTTP error: the listing timed out")
         return result.result()
 
     def _require_response(self) -> None:
@@ -539,9 +542,11 @@ class BucketStore:
             try:
                 self._retry(lambda: _call(self._obstore.delete, self._short_timeout_store, name), backoff)
             except self._obstore.exceptions.GenericError as error:
-                if _status(str(error)) not in (HTTPStatus.METHOD_NOT_ALLOWED, HTTPStatus.NOT_IMPLEMENTED):
+                text = str(error)  # stores have no common status for a file that they retain
+                is_unsupported = _status(text) in (HTTPStatus.METHOD_NOT_ALLOWED, HTTPStatus.NOT_IMPLEMENTED)
+                if not (is_unsupported or ("performing DELETE" in text and _is_client_error(text))):
                     raise
-                raise self.purpose.refused(f"{self.name}/{name}: {_reason(str(error))}") from error
+                raise self.purpose.refused(f"{self.name}/{name}: {_reason(text)}") from error
 
     def remove_partial_files(self) -> None:
         """Delete abandoned files in TMPDIR. Only the bucket's lifecycle rules remove incomplete uploads."""

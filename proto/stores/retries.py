@@ -26,6 +26,8 @@ RETRY_POLICY = (120, 150, 10_000)
 SHORT_RETRY_POLICY = (15, 15, 3)
 #: The request timeout for a page of a listing, and the interval of the cheap requests during that time.
 LISTING_TIMEOUT_SECONDS, LISTING_CHECK_SECONDS = 3600.0, 10.0
+#: A page that takes this long is requested once more, because only its connection may have stalled.
+LISTING_STALL_SECONDS = 120.0
 #: A deletion is retried only briefly. See `Store.remove`.
 DELETION_RETRY_SECONDS = 5.0
 #: Each pause is random, between the minimum and BACKOFF_FACTOR times the previous pause. With a factor of 2, the
@@ -38,7 +40,7 @@ class Health:
 
     def __init__(self) -> None:
         self._has_responded = False
-        self._down_until = -math.inf
+        self._down_until = self._slow_listing_at = -math.inf
         #: The warnings about the bucket that have been logged.
         self.warnings: set[str] = set()
 
@@ -52,6 +54,11 @@ class Health:
 
     def record_success(self) -> None:
         self._has_responded, self._down_until = True, -math.inf
+
+    def record_slow_listing(self) -> bool:
+        """Record that a page is taking LISTING_STALL_SECONDS or more. Returns whether that is unusual here."""
+        previous, self._slow_listing_at = self._slow_listing_at, time.monotonic()
+        return self._slow_listing_at - previous > LISTING_TIMEOUT_SECONDS
 
     def record_outage(self) -> None:
         """Let requests fail quickly for a while, so that a job does not wait again at each of its next steps."""

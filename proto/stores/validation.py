@@ -23,6 +23,10 @@ _VIRTUAL_HOSTS = "AWS_VIRTUAL_HOSTED_STYLE_REQUEST"
 _TRUE_VALUES = ("1", "true", "on", "yes", "y")
 
 
+class MistypedSetting(ValueError):
+    """The cause of a store's error if `SettingsCheck.find_error` has found a mistake."""
+
+
 class SettingsCheck:
     """Checks the variables in effect for URLs with `scheme`. For `prefix`, see `BucketStore.variable_prefix`."""
 

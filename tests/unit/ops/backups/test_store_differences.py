@@ -1,5 +1,6 @@
 """Slow listings, limited keys, ignored conditions and mistyped settings, which a mock bucket imitates."""
 
+import asyncio
 import os
 import re
 import time
@@ -8,6 +9,7 @@ import pytest
 from raftstorage.client.backup.cuts import CutFiles
 from raftstorage.client.backup.locations import open_store
 from raftstorage.node.main import main
+from raftstorage.node.options import NodeOptions
 from raftstorage.proto.stores import retries
 from raftstorage.proto.stores.interface import Refused, StoreError, Unavailable
 from raftstorage.proto.stores.locations import open_blob_store
@@ -51,6 +53,27 @@ def test_the_wait_for_a_listing_ends_when_the_store_stops_responding(mock, monke
     mock.is_listing_delayed, mock._respond = lambda: True, lambda *_: (502, b"", "")
     with pytest.raises(Unavailable, match="502"):
         LISTINGS[listing](store)
+
+
+@pytest.mark.parametrize(("listing", "stalled"), [("names", 0), ("files", 0), ("files", 1)])
+def test_a_stalled_listing_is_repeated_once_and_then_awaited(mock, monkeypatch, listing, stalled):
+    """The request for the page `stalled` never gets a response, and the next request is slow."""
+    monkeypatch.setattr(retries, "LISTING_CHECK_SECONDS", 0)
+    requests = {}  # each connection's task, with the number of reads that preceded its first delay
+
+    def is_delayed():
+        if mock.counts["LIST"] != stalled and asyncio.current_task() not in requests:
+            return False
+        monkeypatch.setattr(retries, "LISTING_STALL_SECONDS", 0)
+        reads = mock.counts["GET"] - requests.setdefault(asyncio.current_task(), mock.counts["GET"])
+        return reads < (50 if asyncio.current_task() is next(iter(requests)) else 2)
+
+    names = ["file", *(f"file{number:02}" for number in range(60 * stalled))]
+    for name in names:
+        mock.put(f"site/{name}", b"")
+    mock.page_entries, mock.is_listing_delayed = 55, is_delayed
+    assert LISTINGS[listing](open_store(LOCATION)) == names
+    assert len(requests) == 2
 
 
 @pytest.mark.parametrize(("manifests", "listings"), [(500, 1), (5000, 2)])
@@ -102,6 +125,14 @@ def test_a_key_without_bulk_deletion_deletes(mock, monkeypatch, setting):
     assert not mock.files
 
 
+@pytest.mark.parametrize("status", [400, 403, 405, 409, 451, 501])
+def test_a_store_may_refuse_a_deletion_with_any_permanent_status(mock, monkeypatch, status):
+    monkeypatch.setattr(retries, "SHORT_RETRY_POLICY", (15, 0, 0))
+    mock._delete = lambda name: (status, b"<Error><Code>Locked</Code><Message>retained</Message></Error>", "")
+    with pytest.raises(Refused, match="retained"):
+        open_store(LOCATION).remove("file")
+
+
 @pytest.mark.parametrize("open_", [open_store, open_blob_store])
 def test_a_denied_read_of_a_missing_file_names_the_permission(mock, open_):
     mock.denies_missing_files = True
@@ -143,8 +174,15 @@ def test_a_mistyped_setting_is_named(mock, monkeypatch, capsys, tmp_path, prefix
     assert prefix + name in capsys.readouterr().err
 
 
-def check_node(directory, location):
-    return main(["--id=1", f"--dir={directory}", "--member=1=127.0.0.1:1", f"--backup={location}", "--check"])
+def test_a_mistyped_setting_of_the_blob_store_fails_only_the_check(mock, monkeypatch, caplog, tmp_path):
+    monkeypatch.setenv("RAFTSTORAGE_BLOB_STORE_AWS_ENDPOINT_URL", "127.0.0.1:1")
+    NodeOptions(node_id=1, directory=tmp_path, members={1: "127.0.0.1:1"}, blob_store=LOCATION)
+    assert "RAFTSTORAGE_BLOB_STORE_AWS_ENDPOINT_URL" in caplog.text
+    assert (check_node(tmp_path, LOCATION), check_node(tmp_path, LOCATION, "--blob-store")) == (0, 2)
+
+
+def check_node(directory, location, option="--backup"):
+    return main(["--id=1", f"--dir={directory}", "--member=1=127.0.0.1:1", f"{option}={location}", "--check"])
 
 
 @pytest.mark.parametrize("location", [LOCATION, "az://container/site"])
