@@ -12,6 +12,7 @@ from raftstorage.node.engine.blob_data.linked_files import LinkedFiles
 from raftstorage.node.engine.types import ApplyResult, EngineError
 from raftstorage.node.raft.membership import Membership
 from raftstorage.node.raft.types import Entry, LogDiverged, Message, MessageType, Persist, Role, RoleChange
+from raftstorage.node.service.admin.applied_history import describe_applied_history
 from raftstorage.node.wal import Wal, WalError
 
 from tests.simulation.disk import LOG
@@ -326,6 +327,8 @@ class InvariantChecker:
             digest = node.state.digest()
         except EngineError as error:
             raise Violation(f"{node.name} cannot read its state at entry {index}: {error}") from error
+        if (history := describe_applied_history(node.state)) is not None:
+            digest += history.SerializeToString()  # a difference would be a false alarm in `status`
         if self.digests.setdefault(index, digest) != digest:
             raise Violation(f"the state of {node.name} at entry {index} differs from that of other nodes")
 

@@ -12,20 +12,28 @@ from raftstorage.proto.admin_pb2 import StatusReply
 from raftstorage.proto.storage_pb2 import Command
 
 from tests.support.memory_store import MemoryStore
-from tests.unit.node.engine.catalog_commands import apply, create, enable_databases, to
+from tests.unit.node.engine.catalog_commands import apply, create, drop, enable_databases, to
 from tests.unit.node.engine.commands import change, in_fragments
 
-CREATE = create("named")
+CREATE, DROP = create("named"), drop("named")
 
 
 def apply_log(log: str) -> Databases:
-    """Apply a log. A letter is a leader's id, a digit a commit in that database, "-" a no-op, "!" a restart."""
+    """Apply a log. A letter is a leader's id, a digit a commit in that database, "-" a no-op, "!" a restart.
+
+    "/" drops the named database. With "^", a node that has applied only "A01" installs a snapshot and continues.
+    """
     store = MemoryStore()
     databases = enable_databases(Databases(store), EPOCHS_LEVEL)
     apply(databases, CREATE)
     for step in log:
         if step == "!":
             databases = Databases(store)
+        elif step == "^":
+            databases = apply_log("A01")
+            databases.replace_store(store)
+        elif step == "/":
+            apply(databases, DROP)
         elif step.isdigit():
             tid = databases.applied_index
             commands = in_fragments(tid.to_bytes(16), tid, change(tid))
@@ -51,6 +59,8 @@ def cluster(logs: str) -> list[NodeStatus]:
 CASES = {
     "equal": ("A01B0 A01B0 A01B0", ""),
     "restarted": ("A01B0 A0!1B!0 A01B0!", ""),
+    "after a snapshot": ("A01B01 A01B^01 A01B01^", ""),
+    "a dropped database": ("A01B1/ A01B1/! A01B1/^", ""),
     "lagging": ("A01B0 A01B A0", ""),
     "no leader id": ("A0 A0 -0", ""),
     "another index": ("A00 A00 B0", ""),
