@@ -18,6 +18,7 @@ import grpc
 import grpc.aio
 from raftstorage.client.errors import AccessDenied, ClusterError, NoSuchDatabase, ProtocolMismatch, WrongCluster
 from raftstorage.client.routing.balancer import Replica
+from raftstorage.client.routing.handshake import FormerMember
 from raftstorage.client.routing.members import MemberReport
 from raftstorage.client.routing.payload import NO_PARTS
 from raftstorage.client.routing.relays import (
@@ -60,6 +61,9 @@ SILENCE_WARNING_SECONDS = 60.0
 #: How long to keep waiting on a silent connection once the node has responded on a new connection. A node that was
 #: only stalled responds on the old connection within this time.
 STALL_GRACE_SECONDS = 1.0
+#: An address that leads to a former member this many times in a row counts as refusing. The earlier attempts take
+#: about 5 s, in which a load balancer can choose another node, or the report of a new member can arrive.
+MAX_FORMER_MEMBER_ATTEMPTS = 16
 #: The number of unanswered aborts and releases that are sent again on a new stream.
 MAX_REPEATED_RELEASES = 64
 MAX_BATCH_REQUESTS = 1024
@@ -469,7 +473,7 @@ class Connection:
             )  # fmt: skip
 
     async def _run(self) -> None:
-        backoff = Backoff()
+        backoff, former_member_attempts = Backoff(), 0
         while True:
             task = self._session = self._loop.create_task(self._run_stream())
             try:
@@ -483,8 +487,9 @@ class Connection:
             if self.replica.connected:
                 backoff.reset()
             self._on_stream_lost(error)
+            former_member_attempts = former_member_attempts + 1 if isinstance(error, FormerMember) else 0
             # A refusal persists until an operator intervenes, so retry less often.
-            refused = isinstance(error, REFUSALS)
+            refused = isinstance(error, REFUSALS) or former_member_attempts >= MAX_FORMER_MEMBER_ATTEMPTS
             del task, error  # drop the references that keep the channel alive
             if self._next_route is not None or self._found is not None:
                 continue

@@ -14,6 +14,7 @@ from raftstorage.client.cluster.streams.paths import OpenSession
 from raftstorage.client.cluster.streams.session import Connection, Redirect
 from raftstorage.client.errors import AccessDenied, ClusterError, NoSuchDatabase, ProtocolMismatch, WrongCluster
 from raftstorage.client.routing.balancer import Replica
+from raftstorage.client.routing.handshake import FormerMember
 from raftstorage.client.routing.members import MemberReport
 from raftstorage.client.routing.relays import RELAY_AFTER_SECONDS, RETURN_AFTER_SECONDS
 from raftstorage.client.routing.retry import Call
@@ -183,6 +184,19 @@ def test_a_failed_handshake_is_logged_once_and_a_refusal_is_retried_rarely(net, 
     net.run(5)
     assert len(net.streams) > 1
     assert answer.HasField("welcome") or caplog.text.count("refused this client") == 1
+
+
+def test_a_former_member_that_keeps_running_is_dialed_rarely_until_it_stops(net):
+    net.owner.on_connected.side_effect = FormerMember(1)
+    net.start()
+    for _ in range(session.MAX_FORMER_MEMBER_ATTEMPTS + 3):
+        net.run(1)
+    assert len(net.streams) == session.MAX_FORMER_MEMBER_ATTEMPTS
+    net.answers[NODE] = ConnectionRefusedError()
+    net.run(2)
+    net.answers[NODE], net.owner.on_connected.side_effect = [welcome(node_id=4)], None
+    net.run(1)
+    assert net.replica.connected
 
 
 @pytest.mark.parametrize(
