@@ -100,7 +100,7 @@ def _is_claimed_by(blob_dir: Path, storage_name: str) -> bool:
     except FileNotFoundError:
         return False
     # A blob is named after its tid. Several new tids show that a program that ignores claims has committed since.
-    return owner == _hash_name(storage_name) and len(_list_blob_names(blob_dir).difference(known)) <= 1
+    return owner == _hash_name(storage_name) and len(list_blob_names(blob_dir).difference(known)) <= 1
 
 
 def _walk_blobs(blob_dir: Path) -> Iterator[tuple[str, str]]:
@@ -110,7 +110,7 @@ def _walk_blobs(blob_dir: Path) -> Iterator[tuple[str, str]]:
     )
 
 
-def _list_blob_names(blob_dir: Path) -> set[bytes]:
+def list_blob_names(blob_dir: Path) -> set[bytes]:
     return {os.fsencode(name) for _, name in _walk_blobs(blob_dir)}
 
 
@@ -125,7 +125,7 @@ def write_claim(blob_dir: Path, storage_name: str) -> None:
     temporary = blob_dir / f"{CLAIM_FILE}.tmp"
     temporary.unlink(missing_ok=True)  # never write through a link
     with open_durably(temporary, "xb") as file:
-        file.write(b"\n".join([_hash_name(storage_name), *_list_blob_names(blob_dir)]))
+        file.write(b"\n".join([_hash_name(storage_name), *list_blob_names(blob_dir)]))
     temporary.replace(blob_dir / CLAIM_FILE)
     sync_name(blob_dir / CLAIM_FILE)
 

@@ -15,6 +15,7 @@ from typing import Any
 
 from raftstorage.ops.output.errors import CommandError
 from raftstorage.ops.output.progress import track_bytes
+from raftstorage.ops.output.terminal import echo
 from raftstorage.proto.util.files import open_durably, sync_name
 from zc.lockfile import LockError, LockFile
 from ZODB.FileStorage import FileStorage, packed_version
@@ -23,6 +24,7 @@ from ZODB.POSException import StorageError
 
 from .blob_directory import (
     SourceBlobDirectory,
+    list_blob_names,
     prepare_blob_directory,
     remove_staged_blobs,
     require_datafs_layout,
@@ -33,7 +35,8 @@ from .datafs_reader import Corruption, DataFile, NotADataFile
 
 #: An earlier export has this suffix while it is being erased. Its records say which blobs are left to delete.
 ERASED_SUFFIX = ".export.erased"
-#: The file with this suffix records the path of an export's blob directory, relative to the Data.fs.
+#: The file with this suffix records the path of an export's blob directory, relative to the Data.fs. After
+#: it, separated by null bytes, come the names of the blob files that the directory had before it was recorded.
 BLOB_DIR_SUFFIX = ".export.blobs"
 
 
@@ -142,13 +145,13 @@ def prepare_target(path: Path, blob_dir: Path | None, *, create: bool, is_own_bl
 
 
 def _erase(path: Path, blob_dir: Path | None, *, with_blobs: bool) -> None:
-    """Delete a Data.fs, and with `with_blobs` the files that its records name. Resumes after an interruption."""
+    """Delete a Data.fs, and with `with_blobs` the blob files that it has added. Resumes after an interruption."""
     erased = Path(f"{path}{ERASED_SUFFIX}")
     earlier = path if path.is_file() else erased
     if blob_dir is not None and not blob_dir.is_dir():
         blob_dir = None
     if blob_dir is not None and not (
-        _holds_blobs_of(earlier, path, blob_dir) if with_blobs else has_data(earlier)
+        _is_blob_directory_of(earlier, path, blob_dir) if with_blobs else has_data(earlier)
     ):
         require_unused(blob_dir, str(path))
     Path(f"{path}.index").unlink(missing_ok=True)
@@ -159,31 +162,52 @@ def _erase(path: Path, blob_dir: Path | None, *, with_blobs: bool) -> None:
         write_claim(blob_dir, str(path))
         if with_blobs:
             remove_staged_blobs(blob_dir)
+            kept = _record_blob_directory(path, blob_dir)
             for blob in _list_blobs(erased, blob_dir):
-                _remove_blob(blob)
+                if os.fsencode(blob.name) not in kept:
+                    _remove_blob(blob)
     erased.unlink(missing_ok=True)
 
 
-def _record_blob_directory(path: Path, blob_dir: Path) -> None:
-    record = Path(f"{path}{BLOB_DIR_SUFFIX}")
-    record.unlink(missing_ok=True)  # never write through a link
-    with open_durably(record, "xb") as file:
-        file.write(os.fsencode(os.path.relpath(blob_dir.resolve(), path.parent.resolve())))
+def _read_record(path: Path) -> tuple[Path | None, set[bytes]]:
+    """Return an export's recorded blob directory, if that still exists, and the blob names to keep there."""
+    with suppress(FileNotFoundError):  # an older release wrote the export, or the directory has moved
+        directory, *kept = Path(f"{path}{BLOB_DIR_SUFFIX}").read_bytes().split(b"\0")
+        return (path.parent / os.fsdecode(directory)).resolve(strict=True), set(kept)
+    return None, set()
 
 
-def _holds_blobs_of(earlier: Path, path: Path, blob_dir: Path) -> bool:
-    """Return whether the directory has blobs of the file `earlier`, which was exported to `path`.
+def _record_blob_directory(path: Path, blob_dir: Path) -> set[bytes]:
+    """Record an export's blob directory. Return the names of the blob files that no export may delete.
 
-    All copies of a database give their blobs the same names. So no other directory counts while the recorded
-    directory still has such files.
+    All copies of a database give their blobs the same names. So the files that precede the record may be another
+    copy's, and after a pack of the source no export could write them again.
     """
-    with suppress(FileNotFoundError):  # an older release wrote the file, or the directory has moved
-        recorded = (
-            path.parent / os.fsdecode(Path(f"{path}{BLOB_DIR_SUFFIX}").read_bytes().rstrip(b"\0"))
-        ).resolve()
-        if not recorded.samefile(blob_dir) and any(_list_blobs(earlier, recorded)):
-            return False
-    return any(_list_blobs(earlier, blob_dir))
+    recorded, kept = _read_record(path)
+    if recorded is not None and recorded.samefile(blob_dir):
+        kept = kept and kept & list_blob_names(blob_dir)
+    elif kept := list_blob_names(blob_dir):
+        echo(
+            f"warning: exports will not delete the blob files that are now in {blob_dir}, because nothing records "
+            f"that they belong to {path}. If nothing else uses that directory, delete it once before an export",
+            err=True,
+        )
+    record, temporary = Path(f"{path}{BLOB_DIR_SUFFIX}"), Path(f"{path}{BLOB_DIR_SUFFIX}.tmp")
+    temporary.unlink(missing_ok=True)  # never write through a link
+    with open_durably(record, "xb", temporary=temporary) as file:
+        file.write(b"\0".join([os.fsencode(os.path.relpath(blob_dir.resolve(), path.parent.resolve())), *kept]))
+    return kept
+
+
+def _is_blob_directory_of(earlier: Path, path: Path, blob_dir: Path) -> bool:
+    """Return whether the file `earlier`, which was exported to `path`, may have used the directory.
+
+    No other directory counts while the recorded directory still has the file's blobs.
+    """
+    recorded, kept = _read_record(path)
+    if recorded is not None and recorded.samefile(blob_dir):
+        return any(_list_blobs(earlier, blob_dir)) or list_blob_names(blob_dir) <= kept
+    return not (recorded and any(_list_blobs(earlier, recorded))) and any(_list_blobs(earlier, blob_dir))
 
 
 def _list_blobs(path: Path, blob_dir: Path) -> Iterator[Path]:

@@ -29,6 +29,7 @@ TARGETS = {
     + SECTION.format("create true\n")
     + "\n</blobstorage>",
     "create": SECTION.format("create true\nblob-dir site/blobs\n"),
+    "create without a record": SECTION.format("create true\nblob-dir site/blobs\n"),
 }
 SYSTEM_CALLS = {"open", "unlink", "remove", "rename", "replace", "flush", "fsync", "fdatasync"}
 SAMPLED_KILLS = 6
@@ -44,12 +45,17 @@ def write_files(files):
         Path("site", name).write_bytes(data)
 
 
-def create_database(name):
+def create_database(name, blobs=3):
     Path(name).mkdir()
     with closing(ZODB.DB(f"{name}/Data.fs", blob_dir=f"{name}/blobs")) as db:
-        for number in range(3):
+        for number in range(blobs):
             with db.transaction() as connection:
                 connection.root()[number] = Blob(f"{name} {number}".encode())
+
+
+def replace_source(blobs=3):
+    shutil.rmtree("source")
+    create_database("source", blobs)
 
 
 def export(location):
@@ -96,7 +102,11 @@ def test_a_killed_export_can_be_repeated(kind, rng, pytestconfig):
     if "create" in kind:
         create_database("site")  # like the export of an older release, which recorded nothing
         foreign |= {f"blobs/other/0x0{number}.blob": b"d" for number in range(3)}
-    earlier = read_files("site/blobs", "*.blob") if kind == "create" else {}
+    earlier = set()
+    if kind == "create":
+        export(TARGETS[kind])
+        earlier = set(read_files("source/blobs", "*.blob"))
+        replace_source()
     write_files(foreign)
     expected = {name: data for name, data in read_files("site/blobs", "*.blob").items() if name not in earlier}
     expected |= read_files("source/blobs", "*.blob")
@@ -123,6 +133,21 @@ def test_create_spares_another_copy_of_the_same_blobs_but_follows_a_move():
     assert content_of(Path("site/Data.fs")) == content_of(Path("source/Data.fs"))
     shutil.rmtree("site/blobs")
     export(changed)
+
+
+@pytest.mark.parametrize("lost", ["site/Data.fs.export.blobs", "site/blobs"])
+def test_create_never_deletes_blobs_that_precede_its_record(lost, capsys):
+    Path("site").mkdir()
+    export(TARGETS["create"])
+    shutil.copytree("site/blobs", "weekly")
+    Path(lost).rename("elsewhere")
+    before, changed = read_files("weekly", "*.blob"), TARGETS["create"].replace("site/blobs", "weekly")
+    export(changed)
+    for blobs in (2, 0, 1):
+        replace_source(blobs)
+        export(changed)
+        assert read_files("weekly", "*.blob") == before | read_files("source/blobs", "*.blob")
+    assert capsys.readouterr().err.count("will not delete") == 1
 
 
 def test_create_erases_no_file_that_is_in_use():
