@@ -43,6 +43,7 @@ from .endpoints import (
 from .findings import Findings
 from .receipt import Receipt
 from .resume import ResumeCheck
+from .zeo_records import require_all_records
 
 
 class CurrentRevisions:
@@ -308,6 +309,7 @@ def _copy_transactions(
     source: Endpoint, target: Target, start: bytes, outcome: CopyResult, current_only: bool
 ) -> None:
     transactions = _read_transactions(source, start, outcome.last, current_only)
+    transactions = require_all_records(source, transactions, start, outcome.notes)
     is_target_empty = outcome.resumed_after == Z64 and not outcome.copied.transactions
     if current_only:
         # Copy deletions too, because an earlier run may have copied objects that have since been deleted.
@@ -392,6 +394,8 @@ def _is_missing_beginning(source: Endpoint, target: Endpoint, target_tid: bytes)
 
 def _verify(source: Endpoint, target: Endpoint, start: bytes, outcome: CopyResult, current_only: bool) -> None:
     mine, theirs = (_read_transactions(side, start, outcome.last, current_only) for side in (source, target))
+    if outcome.resumed_after != Z64 and start <= outcome.resumed_after:  # this run has not checked that range
+        mine = require_all_records(source, mine, start, outcome.notes)
     if current_only:
         # Records copied by an earlier run may since have been replaced, so compare only current records on both
         # sides.

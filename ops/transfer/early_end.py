@@ -7,9 +7,9 @@ and FileStorage also reports the tid of an unfinished transaction.
 
 from __future__ import annotations
 
-import base64
 from collections.abc import Iterator
 from contextlib import suppress
+from itertools import islice
 from typing import Any
 
 from raftstorage.ops.output.errors import CommandError
@@ -17,8 +17,7 @@ from raftstorage.proto.tids import next_tid
 from ZODB.POSException import UndoError
 
 from .endpoints import Endpoint
-
-_ADVICE = "If its Data.fs is corrupt, import that file by its plain path, which skips and reports the damage"
+from .zeo_records import MIN_UNDO_PAGE_ENTRIES, PLAIN_PATH_ADVICE, find_zeo_client, read_undo_log
 
 
 def read_to_end(endpoint: Endpoint, transactions: Iterator[Any], start: bytes, stop: bytes) -> Iterator[Any]:
@@ -35,9 +34,11 @@ def read_to_end(endpoint: Endpoint, transactions: Iterator[Any], start: bytes, s
     try:
         unread = _find_transaction(endpoint, first_unread, stop)
     except Exception as error:  # FileStorage raises errors of many types when it searches a corrupt file
-        raise CommandError(f"{problem}, and the search for later ones failed with {error!r}. {_ADVICE}") from error
+        raise CommandError(
+            f"{problem}, and the search for later ones failed with {error!r}. {PLAIN_PATH_ADVICE}"
+        ) from error
     if unread is not None:
-        raise CommandError(f"{problem}, although it has transaction {unread.hex()}. {_ADVICE}")
+        raise CommandError(f"{problem}, although it has transaction {unread.hex()}. {PLAIN_PATH_ADVICE}")
 
 
 def _find_transaction(endpoint: Endpoint, start: bytes, stop: bytes) -> bytes | None:
@@ -53,7 +54,7 @@ def _find_transaction(endpoint: Endpoint, start: bytes, stop: bytes) -> bytes | 
 
 def _list_undoable_tids(storage: Any) -> list[bytes]:
     """Return the latest tids of a ZEO server's undo log, which FileStorage reads backwards from its end."""
-    if hasattr(storage, "server_status") and storage.supportsUndo():
+    if (client := find_zeo_client(storage)) is not None:
         with suppress(UndoError):  # a pack is running
-            return [base64.b64decode(each["id"]) for each in storage.undoLog(0, -20)]
+            return [tid for tid, _ in islice(read_undo_log(client), MIN_UNDO_PAGE_ENTRIES)]
     return []

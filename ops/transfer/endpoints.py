@@ -232,7 +232,7 @@ class Endpoint:
 
 
 def _last_tid(storage: Any) -> bytes:
-    parts = _demo_storage_layers(storage)
+    parts = list_demo_layers(storage)
     if parts:
         return max(_last_tid(part) for part in parts)
     last: bytes = storage.lastTransaction()
@@ -240,14 +240,14 @@ def _last_tid(storage: Any) -> bytes:
 
 
 def _iterate(storage: Any, start: bytes, stop: bytes | None) -> Iterator[Any]:
-    parts = _demo_storage_layers(storage)
+    parts = list_demo_layers(storage)
     if parts:  # DemoStorage iterates over its base and then its changes, so merge the two by tid.
         return heapq.merge(*(_iterate(part, start, stop) for part in parts), key=lambda each: each.tid)
     transactions: Iterator[Any] = iter(storage.iterator(start, stop))
     return transactions
 
 
-def _demo_storage_layers(storage: Any) -> list[Any]:
+def list_demo_layers(storage: Any) -> list[Any]:
     return [storage.base, storage.changes] if isinstance(storage, DemoStorage) else []
 
 
@@ -539,7 +539,7 @@ def open_source(text: str, blob_dir: Path | None = None, wait_timeout: float | N
             return FileEndpoint(path, blob_dir)
     with ExitStack() as stack:
         endpoint = stack.enter_context(Endpoint(text, open_storage(text, wait_timeout, Usage())))
-        if not (IStorageIteration.providedBy(endpoint.storage) or _demo_storage_layers(endpoint.storage)):
+        if not (IStorageIteration.providedBy(endpoint.storage) or list_demo_layers(endpoint.storage)):
             raise CommandError(f"cannot copy from {text}: the storage has no iterator", 2)
         blob_settings = ""
         if not _accepts_blob_dir(endpoint.storage):
