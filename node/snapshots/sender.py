@@ -34,8 +34,8 @@ from raftstorage.proto.util.futures import wait_shielded
 
 log = logging.getLogger(__name__)
 
-#: The directory of a snapshot is named after its random id.
-SNAPSHOT_NAME = re.compile(r"[0-9a-f]{32}")
+#: The directory of a snapshot is named after its random id. It has the suffix while RocksDB creates it.
+SNAPSHOT_NAME = re.compile(r"[0-9a-f]{32}(\.tmp)?")
 
 MIB = 1 << 20
 #: Maximum streams per receiver: the current stream, and a broken stream whose failure this node has not noticed

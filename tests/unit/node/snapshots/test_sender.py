@@ -47,6 +47,7 @@ def test_snapshots_from_before_a_restart_are_removed(tmp_path: Path) -> None:
     left = tmp_path / "snapshots" / ("a" * 32) / "deep"
     left.mkdir(parents=True)
     (left / "000001.sst").write_bytes(b"x")
+    (tmp_path / "snapshots" / f"{'b' * 32}.tmp").mkdir()  # RocksDB's name for an unfinished checkpoint
     (tmp_path / "snapshots" / "file").write_bytes(b"x")
 
     async def work(node: ServingNode) -> None:
