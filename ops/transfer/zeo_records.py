@@ -39,8 +39,13 @@ _BACK_POINTER_BYTES = 8
 def find_zeo_client(storage: Any) -> Any:
     """Return the ZEO client that the storage is or wraps, if its server may have a FileStorage. Otherwise None."""
     method: Any = getattr(storage, "server_status", None)
-    is_zeo = getattr(method, "__module__", "").startswith("ZEO.")
-    return method.__self__ if is_zeo and method.__self__.supportsUndo() else None
+    if not getattr(method, "__module__", "").startswith("ZEO."):
+        return None
+    client = method.__self__
+    # RelStorage's `record_iternext` returns a cursor, and a server that fails to pickle it breaks the connection.
+    interfaces = getattr(client, "_info", {}).get("interfaces", ())
+    has_relstorage = any(module.startswith("relstorage.") for module, _ in interfaces)
+    return client if client.supportsUndo() and not has_relstorage else None
 
 
 def read_undo_log(client: Any) -> Iterator[tuple[bytes, int]]:

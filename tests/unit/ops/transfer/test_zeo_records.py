@@ -109,6 +109,17 @@ def test_verify_finds_what_an_earlier_copy_has_missed(rng):
             run_copy(verify=True)
 
 
+@pytest.mark.parametrize("keeps_history", [True, False])
+def test_a_server_with_relstorage_needs_no_check(keeps_history):
+    pytest.importorskip("relstorage")
+    options = f"keep-history {keeps_history}\n<sqlite3>\ndata-dir sqlite\n</sqlite3>"
+    section = f"%import relstorage\n<relstorage>\n{options}\n</relstorage>"
+    with closing(ZODB.DB(ZODB.config.storageFromString(section))) as db, db.transaction() as connection:
+        connection.root.child = PersistentMapping()
+    with serve(section):
+        assert run_copy() == []
+
+
 def test_an_incremental_copy_does_not_read_the_index(rng, monkeypatch):
     create_source(rng)
     COPY.write_bytes(FILE.read_bytes()[: offsets(FILE)[-22]])
