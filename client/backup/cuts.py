@@ -170,13 +170,11 @@ class CutFiles:
         listed = (number for number, _ in self._files())
         latest = next(listed, 0)
         try:
-            cuts = list(islice(self._read_listed(chain([latest], listed), skip_corrupt=False), max_cuts))
+            self._pinned = list(islice(self._read_listed(chain([latest], listed), skip_corrupt=False), max_cuts))
         except Unavailable:
             raise
         except BackupError:  # `read_all` reports this if its caller needs that cut
             return True
-        if latest == (cuts[0].number if cuts else 0):  # otherwise a cleanup has overtaken a slow listing
-            self._pinned = cuts
         return bool(latest)
 
     def _read_listed(self, listed: Iterator[int], *, skip_corrupt: bool) -> Iterator[Cut]:
@@ -189,7 +187,11 @@ class CutFiles:
                 yield (cut := self._read(number))
                 previous, skip_corrupt = cut.previous, True
             except Missing:  # deleted since the listing
-                pass
+                if not skip_corrupt:  # a cleanup has overtaken a slow listing, so the other cuts are outdated too
+                    raise Unavailable(
+                        f"cannot read {self._store.name}/{_cut_name(number)}: it was deleted after it was listed. "
+                        "Try again"
+                    ) from None
             except CorruptManifest as error:
                 if not skip_corrupt:
                     raise

@@ -102,7 +102,7 @@ def test_readers_repeat_no_listing_needlessly(tmp_path):
 
 
 @pytest.mark.integration
-def test_a_listing_that_a_cleanup_has_overtaken_is_not_pinned(tmp_path, monkeypatch):
+def test_a_listing_that_a_cleanup_has_overtaken_selects_no_older_cut(tmp_path, monkeypatch):
     with Site(tmp_path) as site:
         site.run_pass()
         site.run_pass()
@@ -112,7 +112,9 @@ def test_a_listing_that_a_cleanup_has_overtaken_is_not_pinned(tmp_path, monkeypa
         store.remove(outdated[0].name)
         with monkeypatch.context() as patch:
             patch.setattr(store, "files", lambda _: iter(outdated))
-            assert cuts.pin()
+            for read in (cuts.pin, lambda: next(cuts.read_all())):
+                with pytest.raises(Unavailable, match="deleted after it was listed"):
+                    read()
         assert next(cuts.read_all()).last == site.db.lastTransaction()
 
 
