@@ -317,6 +317,7 @@ def locked_site(site, monkeypatch):
     """A site whose bucket refuses all deletions. Small limits make a short history count as a long one."""
     site.bucket.locked_seconds, site.bucket.page_entries = math.inf, 50
     monkeypatch.setattr(bucket_module, "MAX_BUFFERED_FILES", 50)
+    monkeypatch.setattr(bucket_module, "MAX_SKIPPED_FILES", 45)  # less than a page
     monkeypatch.setattr("raftstorage.proto.stores.window.MAX_WINDOW_REQUESTS", 2)
     for name, value in ("MAX_HELD_FILES", 20), ("MAX_SEARCHED_MANIFESTS", 10), ("MAX_CONSECUTIVE_REFUSALS", 3):
         monkeypatch.setattr(cleanup, name, value)
