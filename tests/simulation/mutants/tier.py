@@ -102,7 +102,7 @@ MUTANTS: dict[Callable[[], AbstractContextManager[object]], tuple[int, str]] = {
     does_not_fence: (77, "visible blob"),
     mark_deletes_the_reference_count: (16, "neither on the node nor offloaded"),
     does_not_veto: (3, "destroys"),
-    does_not_read_back: (21, "is corrupt"),
+    does_not_read_back: (24, "is corrupt"),
     ignores_the_grace_period: (0, "within the grace period"),
     sweeps_named_databases: (2, "destroys"),
 }
