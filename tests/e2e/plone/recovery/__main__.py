@@ -70,6 +70,8 @@ class Operator:
         self.type(f"{STEPS} check_later_translation check_shared_assets")
 
     def check_classic_site(self, seeds: range) -> None:
+        # One case packs, and a pack would wait for the backup.
+        self.type(f"{self._admin} raftstorage unsubscribe s3://backups/site")
         self.type(f"SEEDS='{' '.join(map(str, seeds))}' {STEPS} create_classic check_classic check_model")
 
     def recover_from_history(self) -> None:
@@ -115,6 +117,7 @@ class Operator:
         for recipe in (f"unset RAFTSTORAGE_TLS\n{TO_LAPTOP}", to_staging):
             for _ in range(2):
                 self.type(f"{recipe}{STEPS} compare change")
+        self.type("rm -rf instance/var/blobcache")  # it belongs to staging, and later commands use production
         assert self._list_transactions() == before
 
     def _list_transactions(self) -> list[dict[str, str]]:
