@@ -9,6 +9,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, suppress
 from itertools import takewhile
+from typing import IO, Any, NamedTuple
 
 from raftstorage.client.cluster import Cluster
 from raftstorage.client.cluster.calls import gc_marker
@@ -53,6 +54,8 @@ REPORT_INTERVAL_SECONDS = 5.0
 BATCH_DELAY_SECONDS = 0.05
 #: Bounds of the backoff after a failure.
 MIN_BACKOFF_SECONDS, MAX_BACKOFF_SECONDS = 0.2, 10.0
+#: The longest backoff of a copy that keeps failing at the same transaction after it has fetched blobs.
+MAX_BLOB_BACKOFF_SECONDS = 60.0
 #: A standby replicator takes over when the active one has reported nothing for this long.
 STANDBY_TIMEOUT_SECONDS = 15.0
 #: How often a standby replicator checks whether it should take over.
@@ -64,6 +67,15 @@ Connector = Callable[[str], AbstractContextManager[Cluster]]
 
 class SwitchRefused(SiteRoleRefused):
     """A secondary site cannot replace its source with another site of the same database."""
+
+
+class _FailedCopy(NamedTuple):
+    """A `catch_up` that has fetched blobs in vain. `start` is the replication id and the target's latest tid."""
+
+    start: tuple[bytes, bytes]
+    error: Exception
+    backoff_seconds: float
+    failed_at: float
 
 
 class Replicator:
@@ -99,6 +111,8 @@ class Replicator:
         self._position = NO_POSITION  # the source's position as last sent to the target, if it was proven
         self._pack_steps = 0  # the number of pack steps that the target is known to have recorded
         self._was_filling = False  # whether the previous `catch_up` has marked the target as being filled
+        self._has_fetched_blob = False
+        self._failed_copy: _FailedCopy | None = None
         self._wakeup = threading.Event()
         self._reported_at = -REPORT_INTERVAL_SECONDS
         # The active replicator's last report, and the monotonic time at which that report was first seen.
@@ -298,11 +312,15 @@ class Replicator:
             self._position, self._pack_steps = position, pack_steps
 
     def _restore(self, found: Iterator[Event]) -> TransactionBatch:
-        batch = TransactionBatch(found, self._source.blob_of, time.monotonic() + REPORT_INTERVAL_SECONDS)
+        batch = TransactionBatch(found, self._fetch_blob, time.monotonic() + REPORT_INTERVAL_SECONDS)
         restore_all(self._target, batch, None, DELIVERY_SECONDS, self._role.following)
         self._last = batch.last or self._last
         supervision.report_progress()
         return batch
+
+    def _fetch_blob(self, record: Any) -> IO[bytes] | None:
+        self._has_fetched_blob |= record.blob is not None
+        return self._source.blob_of(record)
 
     def _report_progress(self, complete: float) -> None:
         self._record_progress(
@@ -344,7 +362,7 @@ class Replicator:
                 self.begin()
                 needs_begin = False
             self._wakeup.clear()
-            self.catch_up()
+            self._catch_up_with_backoff()
             return True
 
         def log_resume(has_copied: bool) -> None:
@@ -362,6 +380,25 @@ class Replicator:
             elif outcome:
                 self._wakeup.wait(self._source.poll_seconds or REPORT_INTERVAL_SECONDS)
                 time.sleep(BATCH_DELAY_SECONDS)
+
+    def _catch_up_with_backoff(self) -> None:
+        """Call `catch_up`, or repeat its error if it is too early to fetch the same blobs again.
+
+        The rounds keep their own backoff, because `begin` must soon notice a promotion and fence the old primary.
+        """
+        start, failed = (self._role.following, self._last), self._failed_copy
+        backoff = MIN_BACKOFF_SECONDS / 2  # below the pause between rounds, so the first failures add no delay
+        if failed is not None and failed.start == start:
+            if time.monotonic() < failed.failed_at + failed.backoff_seconds:
+                raise failed.error
+            backoff = min(2 * failed.backoff_seconds, MAX_BLOB_BACKOFF_SECONDS)
+        self._failed_copy, self._has_fetched_blob = None, False
+        try:
+            self.catch_up()
+        except Exception as error:
+            if self._has_fetched_blob:
+                self._failed_copy = _FailedCopy(start, error, backoff, time.monotonic())
+            raise
 
     def _report_failure(self, error: Exception) -> None:
         """Log an error, and report it for `status`. The report fails too if the target is the unreachable site."""

@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from unittest.mock import Mock
+from unittest.mock import DEFAULT, Mock
 
 import pytest
 from raftstorage.client import ClientStorage
 from raftstorage.client.cluster import Cluster
 from raftstorage.client.cluster.calls.admin import SiteRoleRefused, get_site_role, list_subscriptions
-from raftstorage.client.errors import ClusterError
+from raftstorage.client.errors import ClientDisconnected, ClusterError
 from raftstorage.client.storage.commit.tpc import NEW_ROOT
 from raftstorage.client.storage.history import transaction_reader
 from raftstorage.client.storage.history.transaction_reader import CommittedTransaction, TransactionReader
@@ -235,3 +236,32 @@ def test_a_switch_needs_a_current_source_and_upgraded_nodes(opened, storage, mon
     assert (get_site_role(here), here.read_point()) == (role, last)
     switch.begin()
     assert get_site_role(here).site == "relay:1"
+
+
+@pytest.mark.parametrize(
+    ("failing", "seconds", "max_fetches", "max_delay"),
+    [("blob", 600, 20, 70), ("blob", 20, 8, 10), ("source", 600, 1, 10)],
+)
+def test_only_repeated_fetches_of_blobs_back_off_further(
+    opened, storage, tmp_path, monkeypatch, failing, seconds, max_fetches, max_delay
+):
+    """The clock and the failures are mocks."""
+    follower = Replicator(opened("site"), secondary := opened("here"), "there:1")
+    commit_blob(storage, tmp_path / "blob", b"blob")
+    pauses, source = [], follower._source
+    for module in ("retries", "sites.replicator", "sites.sources"):
+        clock = Mock(wraps=time, monotonic=lambda: sum(pauses), sleep=pauses.append)
+        monkeypatch.setattr(f"raftstorage.ops.{module}.time", clock)
+
+    def fail(*_, **__):
+        if sum(pauses) < seconds:
+            raise ClientDisconnected("outage")
+        return DEFAULT
+
+    source.poll_seconds = 0.001
+    source.blob_of, source.read_point = Mock(wraps=source.blob_of), Mock(wraps=source.read_point)
+    (source.blob_of if failing == "blob" else source.read_point).side_effect = fail
+    follower.run(lambda: secondary.read_point() == Z64 and sum(pauses) <= seconds + max_delay)
+    assert secondary.read_point() == storage.lastTransaction()
+    assert source.blob_of.call_count <= max_fetches
+    assert max(pauses) <= 10, "a promotion must be noticed soon"
