@@ -20,6 +20,9 @@ class BackupError(interface.StoreError, POSException.StorageError):
     `file` is the name in the store of the segment or blob that caused the error, or "".
     """
 
+    #: Whether the store has failed the upload of a new segment or of its blobs.
+    is_failed_upload = False
+
     def __init__(self, *args: object, file: str = "") -> None:
         super().__init__(*args)
         self.file = file
@@ -86,3 +89,6 @@ class DirectoryStore(directory.DirectoryStore):
 class BucketStore(bucket.BucketStore):
     purpose = _BACKUP
     variable_prefix = BACKUP_VARIABLE_PREFIX
+    # Each database has its own store, and a pass waits for all of them. The limit is for an unreliable link, on
+    # which a large blob may need all retries.
+    brief_retries_seconds = 3600.0

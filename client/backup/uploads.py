@@ -35,6 +35,10 @@ class PendingUploads:
     def is_segment_unfinished(self) -> bool:
         return self._manifest is not None
 
+    @property
+    def has_blobs(self) -> bool:
+        return bool(self._digests)
+
     def begin_segment(self, manifest: Manifest) -> None:
         """Begin an attempt to write the segment that follows `manifest`."""
         self._has_reused = False

@@ -74,9 +74,12 @@ class RefusalReporter:
         try:
             yield
         except BackupError as error:
-            if _is_refusal(error):
-                self._report(is_refused=True)
+            self.record_failure(error)
             raise
+
+    def record_failure(self, error: BackupError) -> None:
+        if _is_refusal(error):
+            self._report(is_refused=True)
 
     def record_success(self) -> None:
         self._report(is_refused=False)

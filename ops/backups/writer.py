@@ -22,7 +22,7 @@ from typing import NamedTuple, cast
 from raftstorage.client.backup.archive import IDLE_PUBLISH_INTERVAL_SECONDS, Archive
 from raftstorage.client.backup.manifest import Manifest, SegmentInfo, blob_name
 from raftstorage.client.backup.segment import BlobInfo, Item, PackEvent, Revision, SegmentWriter, TransactionHeader
-from raftstorage.client.backup.stores import Unavailable
+from raftstorage.client.backup.stores import BackupError, Unavailable
 from raftstorage.client.backup.uploads import PendingUploads
 from raftstorage.client.cluster import Cluster
 from raftstorage.client.cluster.calls import gc_marker
@@ -380,7 +380,11 @@ class _Run:
     def publish_next_segment(self, done: Progress, source: SourceState) -> Progress:
         """Write and publish the next segment, and return the updated progress."""
         begin = done.last
-        part, more = self.write(begin)
+        try:
+            part, more = self.write(begin)
+        except BackupError as error:
+            error.is_failed_upload = True
+            raise
         self._update_position(part)
         future = timestamp_tid(source.complete_at + MAX_CLOCK_SKEW_SECONDS)
         is_confirmed = self.clock.is_time_confirmed and part.last <= future

@@ -95,6 +95,7 @@ def make(
 
     from raftstorage.client.backup.archive import Archive
     from raftstorage.client.backup.locations import open_store
+    from raftstorage.client.backup.stores import BackupError
     from raftstorage.ops.backups import single
     from raftstorage.ops.backups.backup_set import find_enclosing_set, is_backup_set
     from raftstorage.ops.backups.job import FilesLost, open_backup_job
@@ -144,10 +145,17 @@ def make(
                 if not follow:
                     raise
                 echo(f"warning: {error}", err=True)
+                refusals.record_success()
+            except BackupError as error:
+                # Accepted blobs show that the settings are right, and a restart would upload those blobs again.
+                if not (follow and error.is_failed_upload and archive.uploads.has_blobs):
+                    raise
+                echo(f"backup failed, will retry: {error}", err=True)
+                refusals.record_failure(error)
             else:
                 print_progress(done)
-            refusals.record_success()
-            for found in run.run_continuously(every) if follow else ():
+                refusals.record_success()
+            for found in run.run_continuously(every, refusals.record_failure) if follow else ():
                 refusals.record_success()
                 if found.transactions:
                     print_progress(found)

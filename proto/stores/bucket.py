@@ -123,6 +123,8 @@ class BucketStore:
     purpose = BLOB_STORE
     #: Variables with this prefix replace those without it, so that a process can use two accounts or providers.
     variable_prefix = "RAFTSTORAGE_BLOB_STORE_"
+    #: Once an upload has used up its retries, uploads get few retries for this long, or until a `create` succeeds.
+    brief_retries_seconds = 0.0
 
     def __init__(self, url: str, retry_policy: tuple[float, float, int] | None = None) -> None:
         scheme, _, rest = url.partition(":")
@@ -150,6 +152,7 @@ class BucketStore:
         self._is_single_writer = is_conditional_put_disabled(self.name, self.variable_prefix)
         self._has_conditional_put = False  # set once the first `create` has confirmed support
         self._has_removed_partial_files = False
+        self._brief_retries_until = -math.inf
         # Files are deleted one by one. Some stores lack DeleteObjects, or deny it to a key that may delete.
         self._config: dict[str, Any] = {"disable_bulk_delete": True} if scheme == "s3" else {}
         # S3 requires a checksum for every upload to a bucket with a default Object Lock retention.
@@ -187,6 +190,9 @@ class BucketStore:
             self._listing_store = self._long_timeout_store = self._short_timeout_store = create(
                 *(self._retry_policy or retries.SHORT_RETRY_POLICY)
             )
+            self._brief_upload_store = self._short_timeout_store
+            if self.brief_retries_seconds and not self._retry_policy:
+                self._brief_upload_store = create(retries.RETRY_POLICY[0], *retries.SHORT_RETRY_POLICY[1:])
             if not self._retry_policy:
                 policy, backoff = retries.RETRY_POLICY, retries.create_backoff_config()
                 self._long_timeout_store = create(*policy, backoff=backoff)
@@ -204,6 +210,30 @@ class BucketStore:
     def _store(self) -> Any:
         """The client for the next request. Uploads always use the long timeout, because they follow a read."""
         return self._long_timeout_store if self._health.is_working else self._short_timeout_store
+
+    @property
+    def _has_failing_uploads(self) -> bool:
+        return time.monotonic() < self._brief_retries_until
+
+    @property
+    def _upload_store(self) -> Any:
+        return self._brief_upload_store if self._has_failing_uploads else self._long_timeout_store
+
+    def _retry_upload(self, request: Callable[[], T]) -> T:
+        return request() if self._has_failing_uploads else self._retry(request)
+
+    @contextmanager
+    def _upload_errors(self, name: str) -> Iterator[None]:
+        """Like `_errors`, and record an upload that has used up its retries. Reads may still succeed then."""
+        begun = time.monotonic()
+        try:
+            with self._errors(name):
+                yield
+        except Unavailable as error:
+            seconds = max(time.monotonic() - begun, _elapsed_seconds(str(error.__cause__)))
+            if seconds >= retries.RETRY_POLICY[1] and not self._has_failing_uploads:
+                self._brief_retries_until = time.monotonic() + self.brief_retries_seconds
+            raise
 
     def _retry(self, request: Callable[[], T], backoff: retries.Backoff | None = None) -> T:
         """Call `request` until it succeeds, fails permanently, or has no time left. Raises obstore's errors."""
@@ -253,7 +283,7 @@ class BucketStore:
         part = _part_size(2 * size_hint)  # the hint is an estimate
         with self._errors(name):
             file = self._obstore.open_writer(
-                self._long_timeout_store, name, buffer_size=part, max_concurrency=MAX_CONCURRENT_PARTS
+                self._upload_store, name, buffer_size=part, max_concurrency=MAX_CONCURRENT_PARTS
             )
         writer = _BucketWriter(self, name, file)
         yield writer  # after an error, uploaded parts remain until a lifecycle rule removes them
@@ -265,7 +295,7 @@ class BucketStore:
         If the response to the last request was lost, the retry finds the upload gone. That is a success if the
         file has the expected size.
         """
-        with self._errors(name):
+        with self._upload_errors(name):
             try:
                 upload()
             except FileNotFoundError as error:
@@ -278,7 +308,7 @@ class BucketStore:
 
     def create(self, name: str, data: bytes) -> None:
         if self._has_conditional_put:
-            self._put_if_absent(self._long_timeout_store, name, data)
+            self._put_if_absent(self._upload_store, name, data)
         elif self._is_single_writer and not self.purpose.allows_single_writer:
             raise self._no_conditional_put(
                 "AWS_CONDITIONAL_PUT=disabled is set",
@@ -287,10 +317,11 @@ class BucketStore:
         elif self.stat(name) is not None:
             raise self.purpose.exists(f"{self.name}/{name} already exists")
         elif self._is_single_writer:
-            with self._errors(name):
-                self._retry(lambda: _call(self._obstore.put, self._long_timeout_store, name, data))
+            with self._upload_errors(name):
+                self._retry_upload(lambda: _call(self._obstore.put, self._upload_store, name, data))
         else:
             self._create_and_probe(name, data)
+        self._brief_retries_until = -math.inf
 
     def _create_and_probe(self, name: str, data: bytes) -> None:
         """Create a file, then create it again to find out whether the store honours the condition."""
@@ -322,9 +353,9 @@ class BucketStore:
     def _try_put_if_absent(self, store: Any, name: str, data: bytes) -> bool:
         """Create a file. Returns False if the request conflicted with a concurrent one, and can be repeated."""
         exceptions = self._obstore.exceptions
-        with self._errors(name):
+        with self._upload_errors(name):
             try:
-                self._retry(lambda: _call(self._obstore.put, store, name, data, mode="create"))
+                self._retry_upload(lambda: _call(self._obstore.put, store, name, data, mode="create"))
                 return True
             except (exceptions.AlreadyExistsError, exceptions.PreconditionError) as error:
                 # obstore reports every 409 as AlreadyExistsError, and Azure's 412 as PreconditionError.
@@ -359,11 +390,11 @@ class BucketStore:
         size = path.stat().st_size
 
         def upload() -> None:
-            put, store, part = self._obstore.put, self._long_timeout_store, _part_size(size)
+            put, store, part = self._obstore.put, self._upload_store, _part_size(size)
             _call(put, store, name, path, chunk_size=part, max_concurrency=MAX_CONCURRENT_PARTS)
 
         try:
-            self._finish(name, size, lambda: self._retry(upload))
+            self._finish(name, size, lambda: self._retry_upload(upload))
         except Refused:
             # An immutable bucket keeps the earlier copy, which has the same content. The upload is attempted
             # anyway, because a fresh timestamp protects the file from a concurrent prune.
@@ -634,7 +665,7 @@ class _BucketWriter:
         self.written = 0
 
     def write(self, data: bytes) -> None:
-        with self._bucket._errors(self._name):
+        with self._bucket._upload_errors(self._name):
             _call(self._file.write, data)
         self.written += len(data)
 

@@ -46,6 +46,7 @@ class Bucket:
         self.versions: Counter[str] = Counter()
         #: A larger upload is rejected, as by a proxy.
         self.max_upload_bytes = math.inf
+        self.rejection_status = 413
         #: Overwrite despite If-None-Match, like Garage, and like Ceph in a versioned bucket.
         self.ignores_conditions = False
         #: Answer 403 for a missing file, like Ceph if s3:ListBucket has a prefix condition.
@@ -95,7 +96,7 @@ class Bucket:
             if "if-none-match" in headers and name in self.files and not self.ignores_conditions:
                 return 412, b"", ""
             if len(body) > self.max_upload_bytes:
-                return 413, b"", ""
+                return self.rejection_status, b"", ""
             self.versions[name] += 1
             self.put(name, body)
             return 200, b"", ""

@@ -2,18 +2,25 @@
 
 import math
 import os
+from unittest.mock import Mock
 
 import pytest
 from raftstorage.client import Blob
 from raftstorage.client.backup.archive import Archive
 from raftstorage.client.backup.locations import open_store
 from raftstorage.client.backup.segment import SegmentWriter
+from raftstorage.client.backup.stores import BackupError, Unavailable
 from raftstorage.client.backup.uploads import UPLOAD_LIFETIME_SECONDS
-from raftstorage.ops.backups import set_job
+from raftstorage.client.cluster.calls.admin import list_subscriptions
+from raftstorage.ops.backups import job, set_job
 from raftstorage.ops.backups.cleanup import GRACE_SECONDS
 from raftstorage.ops.backups.job import BackupJob
 from raftstorage.ops.backups.prune import Retention, prune
+from raftstorage.ops.cli import app
+from raftstorage.proto.stores import retries
+from typer.testing import CliRunner
 
+from tests.support.mock_bucket import Bucket, serve_bucket
 from tests.unit.node.databases import write
 from tests.unit.ops.backups.comparison import check, digest
 from tests.unit.ops.backups.traffic import LOCATION, Site
@@ -132,3 +139,64 @@ def test_no_manifest_names_a_blob_that_a_concurrent_prune_has_deleted(site, rng,
         write(site.db, small=Blob(rng.randbytes(100)))
         write(site.db, large=Blob(rng.randbytes(LIMIT + 1)))
         site.bucket.max_upload_bytes = LIMIT
+
+
+@pytest.mark.parametrize("kind", ["blob", "segment", "manifest"])
+def test_uploads_use_up_their_retries_only_once_until_the_next_manifest(monkeypatch, kind):
+    def count_attempts():
+        assert store.stat("first"), "reads still succeed"
+        bucket.counts.clear()
+        with pytest.raises(Unavailable):
+            upload()
+        return bucket.counts["PUT"]
+
+    def upload():
+        if kind == "blob":
+            (path := store.create_temporary_file()).write_bytes(b"large")
+            try:
+                store.move_in(path, kind)
+            finally:
+                path.unlink()
+        elif kind == "segment":
+            with store.open_writer(kind) as writer:
+                writer.write(b"large")
+        else:
+            store.create(kind, b"large")
+
+    monkeypatch.setattr(retries, "RETRY_POLICY", (120, 0.5, 10_000))
+    monkeypatch.setattr(retries, "SHORT_RETRY_POLICY", (15, 15, 0))
+    with serve_bucket(bucket := Bucket()) as variables:
+        for name, value in variables.items():
+            monkeypatch.setenv(name, value)
+        bucket.max_upload_bytes, bucket.rejection_status, store = 1, 500, open_store(LOCATION)
+        for manifest in ("first", "second"):
+            store.create(manifest, b"")
+            assert count_attempts() > 1
+            assert count_attempts() == count_attempts() == 1
+
+
+def test_the_job_of_one_database_outlasts_a_rejected_blob_but_no_refusal(site):
+    def run(*options):
+        return CliRunner().invoke(app, ["backup", "make", LOCATION, "--cluster", site.hosting.addresses, *options])
+
+    def sleep(_):
+        is_reported.append(any(each.refusal for each in list_subscriptions(site.db.storage.cluster)))
+        assert len(is_reported) <= 4, "the refusal must end the job"
+        if len(is_reported) == 3:
+            site.bucket.max_upload_bytes = math.inf
+        elif len(is_reported) == 4:
+            site.patch.setattr(job, "back_up", Mock(side_effect=BackupError("a mock refusal")))
+
+    is_reported = []
+    site.patch.setattr(job.time, "sleep", sleep)
+    site.patch.setattr("raftstorage.ops.backups.writer.time", Mock(wraps=job.time, sleep=Mock()))
+    site.patch.setattr("raftstorage.ops.retries.time", Mock())
+    assert run().exit_code == 1
+    site.bucket.max_upload_bytes = 0  # as with a wrong setting
+    assert (run("--follow").exit_code, is_reported) == (1, [])
+    site.bucket.max_upload_bytes = LIMIT
+    site.bucket.versions.clear()
+    done = run("--follow")
+    assert done.exit_code == 1 and "a mock refusal" in done.output
+    assert (count_uploads(site), is_reported) == (BLOBS + 1, [True, True, True, False])
+    assert_restorable(site)
