@@ -126,7 +126,8 @@ def test_a_pack_keeps_what_a_large_commit_links(pytestconfig: pytest.Config) -> 
 
 @pytest.mark.usefixtures("small_batches")
 def test_a_resumed_pack_removes_exactly_the_garbage(pytestconfig: pytest.Config) -> None:
-    result = sweep(SlowPack, pytestconfig.option, pairs=60, is_in_ci=is_commit_in_ci, per_kind=5)
+    # Each outcome follows from three of the nine collecting steps, so any seven steps have all outcomes.
+    result = sweep(SlowPack, pytestconfig.option, pairs=60, is_in_ci=is_commit_in_ci, per_kind=7)
     assert any(kind.startswith("new leader") for kind in result.kinds)
     assert result.distinct_outcomes >= {1, 2}, "commits must arrive before and between the batches"
 
