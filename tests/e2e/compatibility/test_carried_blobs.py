@@ -34,7 +34,7 @@ def cluster(tmp_path_factory):
     cluster = MixedCluster(Release("current"), directory=tmp_path_factory.mktemp("mixed"))
     cluster.releases[OLD] = software(WITHOUT_CARRIED_BLOBS)
     with cluster:
-        wait_until_settled(cluster)
+        wait_until_settled(cluster, level=15)  # the highest level of 0.6.0
         yield cluster
         for i in cluster.members:
             cluster.kill(i)
