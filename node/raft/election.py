@@ -58,6 +58,8 @@ def on_request(core: RaftCore, message: Message) -> None:
     if pre:
         grant = grant and message.term > core.term
         if grant:
+            if evidence.is_pre_vote_premature(core, message.from_node):
+                return
             evidence.on_pre_vote_granted(core, message.from_node)
     else:
         # A repeated request from the same candidate gets the same reply.

@@ -76,6 +76,15 @@ def is_campaign_due(core: RaftCore) -> bool:
     return core.leader == 0 or ticks > STAGGER_TICKS * rank
 
 
+def is_pre_vote_premature(core: RaftCore, node: int) -> bool:
+    """Return whether to ignore a pre-vote of `node`, because this node is fitter and has just heard of the crash.
+
+    Otherwise an unfit voter that hears of the crash sooner would win. That voter repeats its pre-vote.
+    """
+    ticks, penalties = core.evidence.gone_ticks, core.evidence.penalties
+    return ticks is not None and ticks < STAGGER_TICKS and penalties.get(node, 0) > penalties.get(core.node_id, 0)
+
+
 def on_pre_vote_granted(core: RaftCore, node: int) -> None:
     """Leave the early election to `node` if it is an earlier successor, and return to the ordinary timeout.
 

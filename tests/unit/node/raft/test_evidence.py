@@ -152,6 +152,23 @@ def test_an_unfit_voter_wins_only_if_it_alone_can(penalties: dict[int, int], fir
     assert cluster.leaders == {1: 1, 2: longer_log or first}
 
 
+@pytest.mark.parametrize("longer_log", [0, 2])
+@pytest.mark.parametrize("delay", range(1, 6))
+def test_a_fit_voter_that_hears_of_the_crash_late_still_goes_first(delay: int, longer_log: int) -> None:
+    cluster = led()
+    cluster.propose(1, b"x")
+    cluster.settle(lambda message: {message.from_node, message.to_node} == {1, longer_log})
+    cluster.drop()
+    cluster.crash(1)
+    cluster[2].record_peer_gone(1, {2: 1})
+    run(cluster, delay)
+    cluster[3].record_peer_gone(1, {2: 1})
+    for node in (2, 3) * (1 + STAGGER_TICKS):
+        cluster.tick(node)
+        cluster.settle()
+    assert cluster.leaders == {1: 1, 2: longer_log or 3}
+
+
 @pytest.mark.parametrize(
     ("size", "minority"), [(2, (2,)), (3, (2,)), (3, (3,)), *((5, each) for each in combinations(range(2, 6), 2))]
 )
