@@ -51,7 +51,7 @@ def count_votes(core: RaftCore) -> None:
 def on_request(core: RaftCore, message: Message) -> None:
     """Reply to a VOTE for the current term, or a PRE_VOTE for the current or a later term.
 
-    A PRE_VOTE changes neither this node's term nor its vote.
+    A PRE_VOTE changes neither this node's term nor its vote. A premature PRE_VOTE gets no reply; see `evidence`.
     """
     pre = message.type is MessageType.PRE_VOTE
     grant = (message.log_term, message.log_index) >= (core.log.last_term, core.log.last_index)

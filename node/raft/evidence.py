@@ -8,9 +8,9 @@ Evidence changes only timers. False evidence therefore acts like a fast or a slo
 property depends. It cannot depose a leader either, unless a majority has it: the other voters ignore a pre-vote
 while they have a live leader.
 
-After a crash, the voters campaign in the *successor order*: by penalty, and then by id. The order never decides a
-vote, so the last voter still wins if it alone can. Voters that disagree on the order, such as those of different
-releases, at worst wait for the ordinary timeout.
+After a crash, the voters campaign in the *successor order*: by penalty, and then by id. The order can delay a
+pre-vote but never decides a vote, so the last voter still wins if it alone can. Voters that disagree on the order,
+such as those of different releases, at worst wait for the ordinary timeout.
 
 Arriving bytes must not keep a leader in office whose own link only trickles. A follower cannot tell whose link is
 slow, so it limits the harm instead: the time from the first bytes of an entry until the news of its commit. That
@@ -62,7 +62,7 @@ class Evidence:
 
 
 def on_peer_gone(core: RaftCore, node: int, penalties: Mapping[int, int]) -> None:
-    """If `node` is the leader, stop ignoring other candidates, and prepare to campaign."""
+    """If `node` is the leader, stop treating it as live, and prepare to campaign."""
     if _is_followed(core, node) and core.evidence.gone_ticks is None:
         core.evidence.gone_ticks, core.evidence.penalties = 0, penalties
 
@@ -79,7 +79,8 @@ def is_campaign_due(core: RaftCore) -> bool:
 def is_pre_vote_premature(core: RaftCore, node: int) -> bool:
     """Return whether to ignore a pre-vote of `node`, because this node is fitter and has just heard of the crash.
 
-    Otherwise an unfit voter that hears of the crash sooner would win. That voter repeats its pre-vote.
+    Otherwise an unfit voter that hears of the crash sooner would win. If that voter alone can win, a later
+    pre-vote succeeds.
     """
     ticks, penalties = core.evidence.gone_ticks, core.evidence.penalties
     return ticks is not None and ticks < STAGGER_TICKS and penalties.get(node, 0) > penalties.get(core.node_id, 0)
