@@ -189,7 +189,8 @@ def _record_blob_directory(path: Path, blob_dir: Path) -> set[bytes]:
     elif kept := list_blob_names(blob_dir):
         echo(
             f"warning: exports will not delete the blob files that are now in {blob_dir}, because nothing records "
-            f"that they belong to {path}. If nothing else uses that directory, delete it once before an export",
+            f"that they belong to {path}. To reclaim their space, first export to a new file and a new blob "
+            "directory. Then delete the old directory, if nothing else uses it",
             err=True,
         )
     record, temporary = Path(f"{path}{BLOB_DIR_SUFFIX}"), Path(f"{path}{BLOB_DIR_SUFFIX}.tmp")
