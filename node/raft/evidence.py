@@ -77,9 +77,9 @@ def is_campaign_due(core: RaftCore) -> bool:
 
 
 def is_pre_vote_premature(core: RaftCore, node: int) -> bool:
-    """Return whether to ignore a pre-vote of `node`, because this node is fitter and has just heard of the crash.
+    """Return whether to ignore a pre-vote of `node`, because this node is fitter and its crash report is new.
 
-    Otherwise an unfit voter that hears of the crash sooner would win. If that voter alone can win, a later
+    Otherwise an unfit voter that detects the crash sooner would win. If that voter alone can win, a later
     pre-vote succeeds.
     """
     ticks, penalties = core.evidence.gone_ticks, core.evidence.penalties
