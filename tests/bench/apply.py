@@ -19,9 +19,9 @@ from raftstorage.node.versions import VERSIONS
 from raftstorage.proto import storage_pb2 as pb
 
 from tests.bench.harness import heading, measure_alternately, row
+from tests.support.engine_commands import change, entry, in_fragments, p64
 from tests.unit.node.engine.blob_commands import commit
 from tests.unit.node.engine.catalog_commands import apply, enable_databases
-from tests.unit.node.engine.commands import change, entry, in_fragments, p64
 
 ROUNDS, COMMITS = 9, 1024
 RESTORED_OBJECTS = 8

@@ -56,7 +56,7 @@ from ZODB.FileStorage import FileStorage
 from ZODB.utils import maxtid
 
 from tests.bench.harness import heading, measure_alternately, rate, ratio, row, run
-from tests.e2e.shared_directory import owner
+from tests.support.embedded import owner
 from tests.unit.node.embedded.other_process import sharing
 
 Open = Callable[..., Any]

@@ -19,9 +19,9 @@ from raftstorage.proto import PROTOCOL_VERSION, storage_pb2_grpc
 from raftstorage.proto import storage_pb2 as pb
 from ZODB.utils import z64
 
-from tests.e2e.charts import pinned_helm
 from tests.support.commands import ForkedProcess
 from tests.support.commits import commit
+from tests.support.helm.charts import pinned_helm
 
 if TYPE_CHECKING:
     from tests.e2e.nemesis.clients import Workload

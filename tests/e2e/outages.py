@@ -26,12 +26,12 @@ from raftstorage.proto.admin_pb2_grpc import AdminStub
 from transaction.interfaces import TransientError
 from ZODB.utils import z64
 
-from tests.e2e.charts import Manifests, parse, pinned_helm, template
-from tests.e2e.delayed_dns import DelayedDns
-from tests.e2e.membership import SECONDS, eventually
 from tests.e2e.nemesis.clients import Workload
-from tests.e2e.pods import Pods, values
 from tests.support.commits import commit
+from tests.support.delayed_dns import DelayedDns
+from tests.support.helm.charts import Manifests, parse, pinned_helm, template
+from tests.support.helm.pods import Pods, values
+from tests.support.membership import SECONDS, eventually
 
 PODS = 3
 #: Choices for the number of lost volumes. Losing two of three is rare, because it destroys the release.

@@ -23,8 +23,9 @@ from threading import Thread
 from persistent import Persistent
 from persistent.mapping import PersistentMapping
 from raftstorage.client import open as open_database
-from raftstorage.node.datadir.identity import find_lock_holder
 from ZODB.POSException import ConflictError
+
+from tests.support.embedded import owner
 
 ROOT = Path(__file__).parents[2]
 ACCOUNTS, BALANCE = 100, 1000
@@ -80,12 +81,6 @@ def pay(db_address: str, name: str, seed: int) -> None:
 def report(what: float | str, made: int) -> None:
     """Report without buffering, because this process may be killed at any time."""
     os.write(1, f"{what} {made}\n".encode())
-
-
-def owner(directory: Path) -> int | None:
-    """Return the pid of the process that owns the directory, or None."""
-    with (directory / "lock").open() as lock:
-        return find_lock_holder(lock.fileno())
 
 
 class Payer:

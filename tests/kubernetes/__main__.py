@@ -12,11 +12,11 @@ from typing import Annotated
 
 import typer
 
-from tests.e2e.charts import pinned_helm
 from tests.kubernetes import binaries, cgroups, images
 from tests.kubernetes.checks import CHECKS, WITH_PLONE, WITH_PREVIOUS
 from tests.kubernetes.machine import KUBELET_SYSCTLS
 from tests.support.downloads import download_tool
+from tests.support.helm.charts import pinned_helm
 from tests.support.namespaces import run_in_namespaces
 
 

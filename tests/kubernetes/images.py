@@ -12,9 +12,9 @@ from pathlib import Path
 
 from raftstorage.proto import SOFTWARE_VERSION
 
-from tests.e2e.released import PREVIOUS
 from tests.kubernetes import manual
 from tests.kubernetes.manual import ROOT
+from tests.support.released import PREVIOUS
 
 NAME = f"docker.io/library/raftstorage:{SOFTWARE_VERSION}"
 #: The image tag of the previous release, from which upgrades start.

@@ -25,7 +25,7 @@ from tests.simulation.pack_workload import Shelves
 from tests.simulation.witnesses import WitnessClient
 from tests.simulation.workload import Workload
 from tests.simulation.world import SimLoop, Violation, World
-from tests.unit.node.engine.commands import everything
+from tests.support.engine_commands import everything
 
 
 class WorkloadPlan(Protocol):

@@ -15,7 +15,7 @@ from persistent.mapping import PersistentMapping
 from persistent.wref import WeakRef
 from ZODB.MappingStorage import MappingStorage
 
-from tests.unit.node.engine.commands import p64
+from tests.support.engine_commands import p64
 
 
 def records_of(*objects: Any) -> list[bytes]:

@@ -23,7 +23,7 @@ from raftstorage.ops.local import LocalCluster, NodeProcess, free_ports
 from raftstorage.ops.sites.pairing import SiteCatalog
 from raftstorage.proto.tids import format_tid_time
 
-from tests.e2e.command_helpers import read_until
+from tests.support.command_helpers import read_until
 from tests.support.commands import COMMAND, ForkedProcess
 from tests.support.ledger import open_ledgers, read_entries, run, run_json
 

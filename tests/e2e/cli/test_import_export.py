@@ -23,7 +23,7 @@ from persistent import Persistent
 from persistent.mapping import PersistentMapping
 from ZODB.FileStorage import FileIterator, FileStorage
 
-from tests.e2e.command_helpers import raftstorage
+from tests.support.command_helpers import raftstorage
 
 if TYPE_CHECKING:
     from raftstorage.ops.local import LocalCluster

@@ -16,7 +16,8 @@ from raftstorage.ops.local import ClusterError, LocalCluster, free_ports
 from raftstorage.proto import admin_pb2 as pb
 from raftstorage.proto import admin_pb2_grpc
 
-from tests.e2e.membership import (
+from tests.support.commands import ForkedCluster
+from tests.support.membership import (
     SECONDS,
     ServeProcess,
     add_member,
@@ -29,7 +30,6 @@ from tests.e2e.membership import (
     roles,
     wait_until_settled,
 )
-from tests.support.commands import ForkedCluster
 
 
 def free_address() -> str:

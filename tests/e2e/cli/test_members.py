@@ -19,7 +19,7 @@ from raftstorage.ops.admin import members
 from raftstorage.ops.local import LocalCluster, free_ports
 from ZODB.utils import maxtid
 
-from tests.e2e.membership import (
+from tests.support.membership import (
     SECONDS,
     ServeProcess,
     add_member,

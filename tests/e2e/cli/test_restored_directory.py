@@ -13,8 +13,8 @@ from raftstorage.client import ClientStorage
 from raftstorage.client.errors import EmbeddedError
 from raftstorage.ops.local import LocalCluster
 
-from tests.e2e.nodes import OneNode, wait_until_leading
 from tests.support.commands import run_command
+from tests.support.node_process import OneNode, wait_until_leading
 
 pytestmark = pytest.mark.integration
 

@@ -23,8 +23,8 @@ from ZODB.blob import Blob
 from ZODB.FileStorage import FileStorage
 from ZODB.serialize import referencesf
 
-from tests.e2e import databases
-from tests.e2e.command_helpers import raftstorage
+from tests.support import sample_database as databases
+from tests.support.command_helpers import raftstorage
 
 if TYPE_CHECKING:
     from raftstorage.ops.local import LocalCluster
@@ -134,7 +134,7 @@ def test_large_blob_is_transferred_in_bounded_memory(cluster: LocalCluster, disk
     program = (
         "import json, sys\n"
         "from pathlib import Path\n"
-        "from tests.e2e.blob_client import make, measured\n"
+        "from tests.support.blob_client import make, measured\n"
         "from tests.unit.ops.transfer.files import run_export, run_import\n"
         "import ZODB\n"
         "from ZODB.blob import Blob\n"

@@ -17,9 +17,9 @@ import ZODB
 import ZODB.config
 from ZODB.utils import z64
 
-from tests.e2e.command_helpers import read_until
-from tests.e2e.membership import raftstorage
+from tests.support.command_helpers import read_until
 from tests.support.forks import ForkedPopen
+from tests.support.membership import raftstorage
 
 SECTION = """
 %import raftstorage.client.ssl

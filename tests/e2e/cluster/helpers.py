@@ -9,9 +9,9 @@ from typing import Any
 from raftstorage.ops.local import LocalCluster
 from ZODB.utils import z64
 
-from tests.e2e.membership import eventually, transfer_leadership
-from tests.e2e.nodes import wait_until_leading
 from tests.support.commands import ForkedCluster
+from tests.support.membership import eventually, transfer_leadership
+from tests.support.node_process import wait_until_leading
 
 MIB = 1 << 20
 #: An election timeout of at least 2.5 s, which outlasts the stalls of a busy machine.

@@ -120,7 +120,7 @@ def test_a_large_blob_takes_little_memory(
     client_dir = disk_directory / "client"
     client_dir.mkdir()
     done = subprocess.run(
-        [sys.executable, "-m", "tests.e2e.blob_client", cluster.addresses, str(client_dir), str(megabytes)],
+        [sys.executable, "-m", "tests.support.blob_client", cluster.addresses, str(client_dir), str(megabytes)],
         capture_output=True,
         text=True,
         timeout=30 + megabytes,

@@ -19,10 +19,10 @@ from raftstorage.client.storage.errors import BlobDirectoryFull
 from ZODB.blob import Blob
 from ZODB.FileStorage import FileStorage
 
-from tests.e2e import databases
-from tests.e2e.command_helpers import raftstorage
 from tests.e2e.nemesis.disk import SmallDisk
-from tests.e2e.nemesis.network import NetworkError
+from tests.support import sample_database as databases
+from tests.support.command_helpers import raftstorage
+from tests.support.network import NetworkError
 
 if TYPE_CHECKING:
     from raftstorage.ops.local import LocalCluster

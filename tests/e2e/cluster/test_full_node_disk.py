@@ -15,9 +15,9 @@ from raftstorage.client import StorageFull
 from raftstorage.ops.admin.verify import verify
 from ZODB.blob import Blob
 
-from tests.e2e.membership import transfer_leadership
 from tests.e2e.nemesis.disk import SmallDisk
-from tests.e2e.nemesis.network import NetworkError
+from tests.support.membership import transfer_leadership
+from tests.support.network import NetworkError
 
 if TYPE_CHECKING:
     from raftstorage.ops.local import LocalCluster

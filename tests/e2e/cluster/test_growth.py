@@ -15,7 +15,9 @@ from raftstorage.ops.local import ClusterError, LocalCluster
 from ZODB.utils import maxtid, z64
 
 from tests.e2e.cluster.helpers import MIB, StableCluster, fill_database, wait_for_log_compaction
-from tests.e2e.membership import (
+from tests.support.commits import commit_blob
+from tests.support.engines import RocksEngine
+from tests.support.membership import (
     SECONDS,
     add_member,
     eventually,
@@ -25,8 +27,6 @@ from tests.e2e.membership import (
     wait_for_role,
     wait_until_settled,
 )
-from tests.support.commits import commit_blob
-from tests.support.engines import RocksEngine
 
 
 def test_one_to_five_and_back_under_load_and_kills(

@@ -14,8 +14,8 @@ from raftstorage.ops.admin import members
 from raftstorage.ops.local import LocalCluster
 
 from tests.e2e.cluster.helpers import fill_database, wait_for_log_compaction
-from tests.e2e.membership import SECONDS, add_member, roles
-from tests.e2e.nodes import ALIVE, LEADER, STORAGE, OneNode, serving, wait_until_serving
+from tests.support.membership import SECONDS, add_member, roles
+from tests.support.node_process import ALIVE, LEADER, STORAGE, OneNode, serving, wait_until_serving
 
 
 def test_ready_node_stays_ready_without_a_leader(cluster: LocalCluster) -> None:

@@ -20,7 +20,7 @@ from ZODB.Connection import TransactionMetaData
 from ZODB.utils import maxtid, p64, z64
 
 from tests.e2e.cluster.helpers import StableCluster
-from tests.e2e.command_helpers import raftstorage
+from tests.support.command_helpers import raftstorage
 
 if TYPE_CHECKING:
     from raftstorage.ops.local import LocalCluster

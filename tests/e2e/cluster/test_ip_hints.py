@@ -14,8 +14,8 @@ from raftstorage.ops.local import free_ports
 from raftstorage.proto import admin_pb2 as pb
 from raftstorage.proto.transport import dialing
 
-from tests.e2e.membership import eventually
 from tests.support.commands import ForkedProcess
+from tests.support.membership import eventually
 
 
 def test_commits_continue_when_only_nodes_with_outdated_names_remain(

@@ -15,9 +15,9 @@ from raftstorage.client import ClientStorage
 from raftstorage.ops.local import free_ports
 from ZODB.DB import DB
 
-from tests.e2e.membership import SECONDS, ServeProcess, eventually, raftstorage
-from tests.e2e.nodes import admin_status
 from tests.support.commands import ForkedCluster
+from tests.support.membership import SECONDS, ServeProcess, eventually, raftstorage
+from tests.support.node_process import admin_status
 
 
 def commit(db: DB, *names: str) -> None:

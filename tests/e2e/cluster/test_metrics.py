@@ -29,8 +29,8 @@ from raftstorage.proto import storage_pb2 as pb
 from ZODB.blob import Blob
 from ZODB.POSException import ConflictError
 
-from tests.e2e.prometheus_server import FILES, Prometheus
 from tests.support.downloads import download_tool
+from tests.support.prometheus_server import FILES, Prometheus
 
 DASHBOARD = json.loads((FILES / "dashboard.json").read_text())
 #: Accepted promtool findings. This metric's name predates the rule that it violates.

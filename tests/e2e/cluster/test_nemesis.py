@@ -20,13 +20,14 @@ import pytest
 from raftstorage.proto import storage_pb2 as pb
 from ZODB.utils import maxtid, z64
 
-from tests.e2e.nemesis import disk, network
+from tests.e2e.nemesis import disk
 from tests.e2e.nemesis.cluster import NemesisCluster
 from tests.e2e.nemesis.faults import EXIT_DAMAGED, EXIT_FATAL, TIMEOUT_SECONDS, Fault, database_is_refused
 from tests.e2e.nemesis.nemesis import Plan, run, start_run
-from tests.e2e.nemesis.network import Namespaces
 from tests.simulation.checks import ConsistencyError, check_all
 from tests.simulation.history import Commit, Read
+from tests.support import network
+from tests.support.network import Namespaces
 
 
 @pytest.fixture

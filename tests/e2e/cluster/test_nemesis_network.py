@@ -13,9 +13,10 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.nemesis import disk, network
+from tests.e2e.nemesis import disk
 from tests.e2e.nemesis.faults import TIMEOUT_SECONDS
-from tests.e2e.nemesis.network import Namespaces
+from tests.support import network
+from tests.support.network import Namespaces
 
 #: Runs on each host, and prints which hosts it received from. It listens until shortly after all expected hosts.
 _PROBE = """

@@ -19,7 +19,7 @@ from ZODB.POSException import ConflictError
 from ZODB.utils import z64
 
 from tests.e2e.cluster.helpers import StableCluster
-from tests.e2e.nodes import SECONDS, commit_something
+from tests.support.node_process import SECONDS, commit_something
 
 
 @pytest.fixture(scope="module")

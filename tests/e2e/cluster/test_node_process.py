@@ -22,8 +22,8 @@ from raftstorage.client import open as open_database
 from raftstorage.ops.local import free_ports
 from raftstorage.proto import admin_pb2, admin_pb2_grpc
 
-from tests.e2e.nodes import SECONDS, OneNode, admin_status, commit_something, wait_until_leading
 from tests.support.commands import COMMAND
+from tests.support.node_process import SECONDS, OneNode, admin_status, commit_something, wait_until_leading
 from tests.support.polling import wait_for
 
 

@@ -29,8 +29,8 @@ from raftstorage.node.service.writes.handlers import MAX_DEFERRED_BYTES
 from raftstorage.node.wal import wal
 from raftstorage.ops.local import LocalCluster
 
-from tests.e2e import load_client
-from tests.e2e.load_client import COMMIT_BYTES, STORAGES
+from tests.e2e.cluster import load_client
+from tests.e2e.cluster.load_client import COMMIT_BYTES, STORAGES
 
 #: Number of load generator processes. Each of their storages has a session with every node.
 PROCESSES = 2

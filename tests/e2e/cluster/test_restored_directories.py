@@ -15,8 +15,8 @@ from raftstorage.ops.local import LocalCluster
 from raftstorage.proto import admin_pb2 as pb
 from ZODB.POSException import ReadConflictError
 
-from tests.e2e.membership import SECONDS, ServeProcess, add_member, eventually, wait_until_settled
 from tests.support.commands import ForkedCluster
+from tests.support.membership import SECONDS, ServeProcess, add_member, eventually, wait_until_settled
 
 
 @pytest.fixture

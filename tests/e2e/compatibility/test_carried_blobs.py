@@ -19,9 +19,9 @@ from raftstorage.client.storage.commit import tpc
 from ZODB.blob import Blob
 from ZODB.FileStorage import FileStorage
 
-from tests.e2e.membership import SECONDS, eventually, transfer_leadership, wait_until_settled
-from tests.e2e.released import Release, software
 from tests.e2e.upgrades.processes import MixedCluster
+from tests.support.membership import SECONDS, eventually, transfer_leadership, wait_until_settled
+from tests.support.released import Release, software
 
 #: The commit of 0.6.0.
 WITHOUT_CARRIED_BLOBS = "386ac54f"

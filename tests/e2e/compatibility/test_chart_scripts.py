@@ -8,7 +8,7 @@ import subprocess
 
 import pytest
 
-from tests.e2e.released import PREVIOUS, ROOT, Release, software
+from tests.support.released import PREVIOUS, ROOT, Release, software
 
 SCRIPTS = "helm/raftstorage/files"
 

@@ -12,8 +12,8 @@ from raftstorage.node.engine.store.kv import ALL_FAMILIES
 from raftstorage.node.engine.store.rocksdb import open_store
 from raftstorage.proto import storage_pb2 as pb
 
-from tests.e2e.released import PREVIOUS, software
 from tests.support.engine_writer import EngineWriter
+from tests.support.released import PREVIOUS, software
 
 FINISH = """
 import pathlib, sys

@@ -21,10 +21,10 @@ from raftstorage.client.collections import Collection, auto, between, nocase, st
 from raftstorage.ops.local import LocalCluster
 from ZODB.blob import is_blob_record
 
-from tests.e2e.membership import SECONDS, eventually, raftstorage, wait_until_settled
-from tests.e2e.released import DATA, OLDEST, PREVIOUS, Release, releases, software, unpack
 from tests.e2e.upgrades.campaign import Plan, run
 from tests.support.commands import ForkedCluster
+from tests.support.membership import SECONDS, eventually, raftstorage, wait_until_settled
+from tests.support.released import DATA, OLDEST, PREVIOUS, Release, releases, software, unpack
 
 RELEASES = pytest.mark.parametrize("release", releases())
 #: For tests that run an earlier release's code, which is slow. CI runs the oldest and the previous release.

@@ -8,7 +8,7 @@ import pytest
 from raftstorage import client
 from raftstorage.client.collections import Collection, auto, load_csv, nocase
 
-from tests.e2e.released import software
+from tests.support.released import software
 from tests.unit.client.collections.invoices import Thing
 
 #: Executes each line of its input, and prints the name of its error. A transaction stays open between lines.

@@ -10,8 +10,8 @@ import ZODB
 from BTrees.Length import Length
 from raftstorage.client import ClientStorage
 
-from tests.e2e.released import software
 from tests.support.commands import ForkedCluster
+from tests.support.released import software
 
 #: The commit of 0.6.0.
 WITH_LONG_MERGE_LEASES = "386ac54f"

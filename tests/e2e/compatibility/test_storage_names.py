@@ -15,9 +15,9 @@ from raftstorage.client import ClientStorage, NoSuchDatabase
 from raftstorage.client.cluster.catalog import Catalog, CatalogRefused
 from raftstorage.proto import DATABASES_LEVEL
 
-from tests.e2e.membership import SECONDS
-from tests.e2e.released import Release, software
 from tests.e2e.upgrades.processes import MixedCluster
+from tests.support.membership import SECONDS
+from tests.support.released import Release, software
 
 CONFIGURATION = """\
 %import raftstorage.client

@@ -19,7 +19,8 @@ from raftstorage.proto import HISTORY_LEVEL, MIN_PROTOCOL_VERSION, PROTOCOL_VERS
 from raftstorage.proto import storage_pb2 as pb
 from ZODB.utils import maxtid
 
-from tests.e2e.membership import (
+from tests.support.commands import ForkedCluster
+from tests.support.membership import (
     SECONDS,
     ServeProcess,
     assert_membership_unchanged,
@@ -28,7 +29,6 @@ from tests.e2e.membership import (
     wait_for_role,
     wait_until_settled,
 )
-from tests.support.commands import ForkedCluster
 
 #: The versions of a future release, which still supports the current protocol and feature level.
 NEXT = f"{MIN_PROTOCOL_VERSION}:{PROTOCOL_VERSION + 1}:{FEATURE_LEVEL + 1}"

@@ -19,7 +19,7 @@ from raftstorage.client.routing.payload import RECORDS_PER_PART
 from raftstorage.ops.local import LocalCluster
 
 from tests.bench.harness import cpu_seconds
-from tests.e2e.membership import wait_for_role
+from tests.support.membership import wait_for_role
 from tests.support.polling import wait_for
 
 TIMEOUT_SECONDS = 3600

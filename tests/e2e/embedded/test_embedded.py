@@ -16,8 +16,8 @@ import ZODB
 from raftstorage.client import ClientStorage
 from raftstorage.ops.local import free_ports
 
-from tests.e2e.command_helpers import read_until
-from tests.e2e.membership import raftstorage
+from tests.support.command_helpers import read_until
+from tests.support.membership import raftstorage
 
 WRITER = textwrap.dedent(
     """

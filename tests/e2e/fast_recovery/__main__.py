@@ -17,9 +17,9 @@ from pathlib import Path
 import typer
 
 from tests.e2e.fast_recovery import chart, systemd
-from tests.e2e.nemesis.network import Namespaces, namespaces_skip_reason
 from tests.e2e.systemd.local import LocalMachines
 from tests.e2e.systemd.machines import require
+from tests.support.network import Namespaces, namespaces_skip_reason
 from tests.unit.ops.backups.real_stores import seaweedfs
 
 MAX_SHARE_OF_RESTORE = 0.2

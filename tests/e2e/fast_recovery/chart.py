@@ -15,14 +15,14 @@ from pathlib import Path
 
 import yaml
 
-from tests.e2e.charts import ROOT, Manifests, parse, pinned_helm, stateful_set, template
 from tests.e2e.fast_recovery.systemd import SECTION
-from tests.e2e.kubelet import Kubelet
-from tests.e2e.nemesis.network import Namespaces
-from tests.e2e.pods import NAME, command, task_pod
 from tests.e2e.systemd.machines import require
 from tests.e2e.systemd.manual import read_blocks
 from tests.kubernetes import manual
+from tests.support.helm.charts import ROOT, Manifests, parse, pinned_helm, stateful_set, template
+from tests.support.helm.kubelet import Kubelet
+from tests.support.helm.pods import NAME, command, task_pod
+from tests.support.network import Namespaces
 
 MAX_PODS = 12
 #: Stores its second argument as a blob, and prints all stored blobs.

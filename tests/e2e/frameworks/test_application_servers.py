@@ -20,11 +20,11 @@ import ZODB
 from raftstorage.client import ClientStorage
 from raftstorage.ops.local import LocalCluster, free_ports
 
-from tests.e2e.payments import Account
-from tests.e2e.shared_directory import owner
+from tests.e2e.frameworks.payments import Account
+from tests.support.embedded import owner
 
 ROOT = Path(__file__).parents[3]
-GUNICORN = "gunicorn --bind {address} tests.e2e.payments:application --worker-class"
+GUNICORN = "gunicorn --bind {address} tests.e2e.frameworks.payments:application --worker-class"
 #: Server commands, by account name. With preloading, a second worker is cheap.
 SERVERS = {
     "gunicorn, sync, preload": f"{GUNICORN} sync --workers 2 --preload",
@@ -32,7 +32,7 @@ SERVERS = {
     "gunicorn, gevent": f"{GUNICORN} gevent",
     "gunicorn, gevent, preload": f"{GUNICORN} gevent --workers 2 --preload",
     "uwsgi": "uwsgi --http-socket {address} --master --processes 2 --enable-threads --no-orphans --die-on-term "
-    "--need-app --module tests.e2e.payments:application",
+    "--need-app --module tests.e2e.frameworks.payments:application",
 }
 POOLS = ("fork", "spawn", "forkserver", "celery")
 FAULT = re.compile(r"Traceback|Fatal|Abort|Segmentation|core dumped")
@@ -97,7 +97,7 @@ def pay_on(
 
     def run(name: str, port: int) -> int:
         address = f"127.0.0.1:{port}" if name in servers else ""
-        command = [sys.executable, "-m", "tests.e2e.payments", name]
+        command = [sys.executable, "-m", "tests.e2e.frameworks.payments", name]
         if address:
             program, *args = servers[name].format(address=address).split()
             command = [str(Path(sys.executable).parent / program), *args]

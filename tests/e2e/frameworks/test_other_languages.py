@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 from raftstorage.client import ClientStorage
 
-from tests.e2e.nodes import SECONDS, OneNode, wait_until_leading
 from tests.support.downloads import ROOT, download_tool
+from tests.support.node_process import SECONDS, OneNode, wait_until_leading
 
 
 @pytest.fixture

@@ -16,8 +16,8 @@ from raftstorage.ops.admin.members import call_leader
 from raftstorage.ops.local import free_ports
 from raftstorage.proto import admin_pb2
 
-from tests.e2e.nodes import OneNode, wait_until_leading
-from tests.e2e.proxied import Nginx, ProxiedCluster
+from tests.e2e.frameworks.proxied import Nginx, ProxiedCluster
+from tests.support.node_process import OneNode, wait_until_leading
 
 #: The idle timeouts for nginx in this test. Its defaults are one minute.
 QUIET_SECONDS = 2

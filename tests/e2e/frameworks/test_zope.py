@@ -19,9 +19,9 @@ from ZODB.FileStorage import FileStorage
 from ZODB.serialize import referencesf
 from zodbverify.verify import verify_record
 
-from tests.e2e.zope_editors import Editors, add_page, page_source, shown
-from tests.e2e.zope_pictures import Picture
-from tests.e2e.zope_site import DATABASE, Zope, undo, undoable
+from tests.e2e.frameworks.zope_editors import Editors, add_page, page_source, shown
+from tests.support.zope_pictures import Picture
+from tests.support.zope_site import DATABASE, Zope, undo, undoable
 
 if TYPE_CHECKING:
     from raftstorage.ops.local import LocalCluster

@@ -11,8 +11,8 @@ import pytest
 from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.ops.local import LocalCluster
 
-from tests.e2e.zope_editors import Editors, add_page, shown
-from tests.e2e.zope_site import Zope
+from tests.e2e.frameworks.zope_editors import Editors, add_page, shown
+from tests.support.zope_site import Zope
 
 SITES = ("shop", "blog", "portal")
 #: One request that changes the site's database and the mounted database, and reports both values.

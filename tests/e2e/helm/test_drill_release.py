@@ -18,10 +18,10 @@ from raftstorage.ops.drills.runner import Load, run_on_release
 from raftstorage.ops.drills.scenarios import DRILLS
 from raftstorage.ops.output.errors import CommandError
 
-from tests.e2e.api_server import ApiServer, Object
-from tests.e2e.charts import parse, template
+from tests.e2e.helm.api_server import ApiServer, Object
 from tests.e2e.helm.value_matrix import MATRIX
 from tests.support.commands import run_command
+from tests.support.helm.charts import parse, template
 
 if TYPE_CHECKING:
     from collections.abc import Callable

@@ -16,7 +16,8 @@ import yaml
 from raftstorage.proto import SOFTWARE_VERSION
 from raftstorage.proto.auth import role_uri
 
-from tests.e2e.charts import (
+from tests.e2e.helm.value_matrix import MATRIX
+from tests.support.helm.charts import (
     CHART,
     Manifests,
     environment,
@@ -29,7 +30,6 @@ from tests.e2e.charts import (
     stateful_set,
     template,
 )
-from tests.e2e.helm.value_matrix import MATRIX
 
 KUBERNETES = ("1.27", "1.34", "1.37")
 

@@ -14,12 +14,12 @@ import pytest
 import yaml
 from raftstorage.proto import SOFTWARE_VERSION
 
-from tests.e2e.charts import CHART, one, parse, pods_of, template
-from tests.e2e.kubelet import Kubelet
-from tests.e2e.membership import SECONDS
-from tests.e2e.nemesis import network
-from tests.e2e.nemesis.network import Namespaces
-from tests.e2e.pods import NAME, Pods, command, task_pod
+from tests.support import network
+from tests.support.helm.charts import CHART, one, parse, pods_of, template
+from tests.support.helm.kubelet import Kubelet
+from tests.support.helm.pods import NAME, Pods, command, task_pod
+from tests.support.membership import SECONDS
+from tests.support.network import Namespaces
 from tests.unit.ops.backups.object_store import ObjectStore
 
 ADDRESS = f"{NAME}.db.svc.cluster.local:7441"

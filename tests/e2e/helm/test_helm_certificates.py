@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from raftstorage.ops.certificates.kubernetes import list_node_hosts
 
-from tests.e2e.charts import parse, template
+from tests.support.helm.charts import parse, template
 
 
 @pytest.mark.parametrize(

@@ -13,9 +13,9 @@ from raftstorage.ops.cli import app
 from raftstorage.ops.drills.kubernetes import parse_target
 from raftstorage.ops.local import LocalCluster
 
-from tests.e2e.charts import CHART, mounted, parse, pods_of, stateful_set, template
 from tests.e2e.helm.value_matrix import MATRIX
-from tests.e2e.pods import NAME, command, task_pod
+from tests.support.helm.charts import CHART, mounted, parse, pods_of, stateful_set, template
+from tests.support.helm.pods import NAME, command, task_pod
 
 OWN_DATABASE = CHART / "files" / "own_database.py"
 FOLLOWING = ["databases={shop}", "follow.site=there:7441"]

@@ -8,9 +8,9 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.charts import mounted, notes, one, parse, pods_of, stateful_set, template
 from tests.e2e.helm.value_matrix import MATRIX
-from tests.e2e.pods import NAME, command, task_pod
+from tests.support.helm.charts import mounted, notes, one, parse, pods_of, stateful_set, template
+from tests.support.helm.pods import NAME, command, task_pod
 
 HOUR, DAY = 3600, 86_400
 BACKUP = ["backup.to=s3://bucket/new", "metrics.alerts.enabled=true"]

@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from tests.e2e.charts import Manifests, environment, notes, parse, pods_of, stateful_set, template
-from tests.e2e.pods import NAME
+from tests.support.helm.charts import Manifests, environment, notes, parse, pods_of, stateful_set, template
+from tests.support.helm.pods import NAME
 
 REQUIRED = "requiredDuringSchedulingIgnoredDuringExecution"
 AWAY_FROM_WEB = {"topologyKey": "rack", "labelSelector": {"matchLabels": {"app": "web"}}}

@@ -10,17 +10,17 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.charts import ROOT, parse, template
-from tests.e2e.kubelet import Kubelet
-from tests.e2e.membership import SECONDS, eventually
-from tests.e2e.nemesis import network
-from tests.e2e.nemesis.network import Namespaces
-from tests.e2e.pods import NAME, REPLICA
+from tests.support import network
+from tests.support.helm.charts import ROOT, parse, template
+from tests.support.helm.kubelet import Kubelet
+from tests.support.helm.pods import NAME, REPLICA
+from tests.support.membership import SECONDS, eventually
+from tests.support.network import Namespaces
 
 #: Maximum seconds without a commit. This is far more than an election takes, to allow for slow machines.
 LONGEST_GAP = 30.0
 ALL = (0, 1, 2, REPLICA)
-CLIENT = ["env", f"--chdir={ROOT}", "python", "-m", "tests.e2e.service_client"]
+CLIENT = ["env", f"--chdir={ROOT}", "python", "-m", "tests.e2e.helm.service_client"]
 
 
 @pytest.fixture

@@ -11,10 +11,10 @@ import pytest
 from raftstorage.ops.admin import members
 from raftstorage.proto.transport.tls import TLS_VARIABLE
 
-from tests.e2e.charts import parse, stateful_set, template
-from tests.e2e.membership import SECONDS, eventually, raftstorage
-from tests.e2e.nodes import STORAGE, admin_status, wait_until_serving
-from tests.e2e.pods import NAME, REPLICA, Pods, values
+from tests.support.helm.charts import parse, stateful_set, template
+from tests.support.helm.pods import NAME, REPLICA, Pods, values
+from tests.support.membership import SECONDS, eventually, raftstorage
+from tests.support.node_process import STORAGE, admin_status, wait_until_serving
 
 
 @pytest.fixture

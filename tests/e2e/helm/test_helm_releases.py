@@ -10,8 +10,8 @@ from typing import Any
 import pytest
 import yaml
 
-from tests.e2e.api_server import ApiServer, Object
-from tests.e2e.charts import CHART, notes, parse, pinned_helm, run, stateful_set, template
+from tests.e2e.helm.api_server import ApiServer, Object
+from tests.support.helm.charts import CHART, notes, parse, pinned_helm, run, stateful_set, template
 
 NAME = "demo-raftstorage"
 

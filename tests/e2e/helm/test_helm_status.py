@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 from raftstorage.proto.settings.upkeep import parse_separate_jobs
 
-from tests.e2e.charts import one, parse, template
+from tests.support.helm.charts import one, parse, template
 
 DAY = 86_400
 WEEKLY = 8 * DAY

@@ -27,8 +27,8 @@ from tests.e2e.hosts import history
 from tests.e2e.hosts.entrances import BALANCERS, CALLERS, HAPROXY, LIST, NAME, NGINX, WAYS, Entrances
 from tests.e2e.hosts.network import ROOT, Hosts
 from tests.e2e.hosts.programs import METRICS_PORT
-from tests.e2e.nemesis.network import NetworkError, own_name, run
 from tests.support.certificates import Authority
+from tests.support.network import NetworkError, own_name, run
 
 CLIENTS = ("c1", "c2", "c3")
 OPERATOR, SITE, READ_REPLICA = "op", "site", "replica"

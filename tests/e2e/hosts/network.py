@@ -14,7 +14,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import IO
 
-from tests.e2e.nemesis.network import NetworkError, namespaces_skip_reason, own_name, run
+from tests.support.network import NetworkError, namespaces_skip_reason, own_name, run
 
 ROOT = Path(__file__).parents[3]
 HUB = "hub"

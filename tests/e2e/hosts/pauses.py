@@ -23,7 +23,7 @@ from tests.e2e.hosts.entrances import CALLERS, HAPROXY, LIST
 from tests.e2e.hosts.lab import CLIENTS, MAX_PAUSE_SECONDS, READ_REPLICA, Lab
 from tests.e2e.hosts.operations import OPERATIONS, QUIET_DATABASE, Sample
 from tests.e2e.hosts.scenarios import scenario, wait_until_caught_up
-from tests.e2e.nemesis.network import NetworkError
+from tests.support.network import NetworkError
 
 DEFAULT_RUNS = 5
 #: A fault lasts this long, and then until the operations in progress have ended.

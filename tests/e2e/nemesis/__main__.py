@@ -14,7 +14,7 @@ from rich.console import Console
 
 from tests.e2e.nemesis.disk import shim_skip_reason
 from tests.e2e.nemesis.nemesis import Plan, Report, partition_leader, run
-from tests.e2e.nemesis.network import delay_skip_reason, namespaces_skip_reason
+from tests.support.network import delay_skip_reason, namespaces_skip_reason
 
 #: Each round uses a new cluster, which keeps the histories short enough to check.
 ROUND_SECONDS = 100.0

@@ -9,7 +9,7 @@ from pathlib import Path
 from raftstorage.ops.local import ClusterError, LocalCluster
 
 from tests.e2e.nemesis.disk import SmallDisk, SyncFaults, compile_shim, shim_skip_reason
-from tests.e2e.nemesis.network import Namespaces
+from tests.support.network import Namespaces
 
 #: Enough space for two log segments and the database.
 DISK_BYTES = 192 << 20

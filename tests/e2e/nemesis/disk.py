@@ -19,7 +19,7 @@ from pathlib import Path
 from raftstorage.node.wal import format as fmt
 from raftstorage.node.wal.segment import SUFFIX
 
-from tests.e2e.nemesis.network import own_name, run
+from tests.support.network import own_name, run
 
 _SOURCE = Path(__file__).with_name("disk.c")
 _COMPILERS = ("cc", "gcc", "clang")

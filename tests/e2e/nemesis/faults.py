@@ -15,7 +15,7 @@ from raftstorage.ops.local import ClusterError
 from tests.e2e.nemesis.clients import Workload
 from tests.e2e.nemesis.cluster import NemesisCluster
 from tests.e2e.nemesis.disk import Flip, flip_database, flip_log, shim_skip_reason
-from tests.e2e.nemesis.network import delay_skip_reason
+from tests.support.network import delay_skip_reason
 
 EXIT_DAMAGED = 3
 EXIT_FATAL = 70

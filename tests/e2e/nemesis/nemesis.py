@@ -27,8 +27,8 @@ from tests.e2e.nemesis.faults import (
     draw_damage,
     possible_kinds,
 )
-from tests.e2e.nemesis.network import Namespaces
 from tests.simulation.checks import CheckCounts
+from tests.support.network import Namespaces
 
 WARM_UP_COMMITS = 50  # commits before the first fault
 RECOVERY_COMMITS = 10  # commits after each fault, before the next

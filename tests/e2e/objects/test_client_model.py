@@ -14,7 +14,7 @@ import ZODB
 from raftstorage import client
 from raftstorage.client import ClientStorage
 
-from tests.e2e.client_model import Model
+from tests.e2e.objects.client_model import Model
 
 #: Besides a random sample, the default run interrupts each line of these functions, by client and outcome.
 ALWAYS_INTERRUPTED = {

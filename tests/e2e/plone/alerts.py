@@ -23,8 +23,8 @@ import typer
 from raftstorage.ops.local import LocalCluster, free_ports
 
 from tests.e2e.plone.site import EXAMPLE, PASSWORD, TIMEOUT_SECONDS, Server
-from tests.e2e.prometheus_server import Prometheus
 from tests.support.polling import wait_for
+from tests.support.prometheus_server import Prometheus
 
 ALERT = "RaftStorageClientCutOff"
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, Self
 
 from raftstorage.client import open as open_database
 
-from tests.e2e.command_helpers import read_until
+from tests.support.command_helpers import read_until
 from tests.support.commands import COMMAND, ForkedProcess, run_command
 
 if TYPE_CHECKING:

@@ -19,11 +19,11 @@ from pathlib import Path
 import psutil
 
 from tests.e2e.hosts.network import Hosts, enter_network
-from tests.e2e.nemesis.network import own_name
 from tests.e2e.systemd.cache import PLONE_VERSIONS
 from tests.e2e.systemd.machines import NODES, Machines, require
 from tests.e2e.systemd.manual import PRODUCTION, ROOT, read_blocks
 from tests.e2e.systemd.site import LOGIN
+from tests.support.network import own_name
 from tests.unit.ops.backups.real_stores import seaweedfs
 
 ADMIN, SITE = "admin", "site"

@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from tests.e2e.tier.setting import content, setting
-from tests.e2e.zope_site import Zope
+from tests.support.zope_site import Zope
 
 
 def zope(images: int = 100, directory: Path = Path("/var/tmp")) -> None:  # noqa: S108

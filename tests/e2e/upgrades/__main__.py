@@ -9,8 +9,8 @@ from typing import Annotated
 
 import typer
 
-from tests.e2e.released import ROOT, Release
 from tests.e2e.upgrades.campaign import Plan, run
+from tests.support.released import ROOT, Release
 
 
 def main(

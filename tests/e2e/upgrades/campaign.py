@@ -16,14 +16,14 @@ from raftstorage.client import ClientStorage
 from raftstorage.ops.local import ClusterError
 from raftstorage.proto.transport.tls import TLS_VARIABLE
 
-from tests.e2e.membership import eventually, transfer_leadership, wait_until_settled
 from tests.e2e.nemesis.clients import Workload
-from tests.e2e.released import Release
 from tests.e2e.upgrades.clients import BLOB, Task, TransactionTiming, content
 from tests.e2e.upgrades.jobs import Jobs
 from tests.e2e.upgrades.processes import MixedCluster, WorkloadProcess
 from tests.simulation.checks import CheckCounts
 from tests.simulation.history import History
+from tests.support.membership import eventually, transfer_leadership, wait_until_settled
+from tests.support.released import Release
 
 #: Timeout for any step of a node or client on a busy machine.
 TIMEOUT_SECONDS = 120.0

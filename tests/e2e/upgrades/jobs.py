@@ -12,11 +12,11 @@ from raftstorage.client import ClientStorage
 from raftstorage.client.backup.archive import Archive
 from raftstorage.client.backup.locations import open_store
 
-from tests.e2e.membership import eventually
-from tests.e2e.released import Release
 from tests.e2e.upgrades.clients import BLOB
 from tests.e2e.upgrades.processes import MixedCluster
 from tests.support.ledger import run, run_json
+from tests.support.membership import eventually
+from tests.support.released import Release
 
 
 class Jobs:

@@ -10,9 +10,9 @@ from pathlib import Path
 
 from raftstorage.ops.local import LocalCluster, ProcessHandle
 
-from tests.e2e.released import Release
 from tests.e2e.upgrades.clients import Task, WorkloadResult
 from tests.support.commands import ForkedProcess
+from tests.support.released import Release
 
 
 class MixedCluster(LocalCluster):

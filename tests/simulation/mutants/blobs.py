@@ -20,7 +20,7 @@ from raftstorage.node.transactions.pending import PendingTransaction
 from raftstorage.node.transactions.uploads import UploadScheduler, _blob_stored, _Chunk
 from raftstorage.proto import storage_pb2 as pb
 
-from tests.unit.node.raft.change_mutants import together
+from tests.simulation.mutants.raft_changes import together
 
 
 def commits_incomplete_blobs() -> AbstractContextManager[object]:

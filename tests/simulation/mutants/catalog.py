@@ -50,9 +50,9 @@ from tests.simulation.mutants import (
     witnesses,
     zones,
 )
+from tests.simulation.mutants import raft as core
+from tests.simulation.mutants import raft_changes as changes
 from tests.simulation.mutants.focus import FOCUS
-from tests.unit.node.raft import change_mutants as changes
-from tests.unit.node.raft import mutants as core
 
 __all__ = ["BY_NAME", "CAUGHT", "FOCUS", "MUTANTS", "UNCAUGHT"]
 

@@ -7,6 +7,7 @@ from tests.simulation.blob_workload import CARRIED_SCENARIO
 from tests.simulation.contenders import RESERVATION_SCENARIO
 from tests.simulation.evidence import EVIDENCE_SCENARIO
 from tests.simulation.hosting import DATABASES_SCENARIO, FLOOD_SCENARIO
+from tests.simulation.mutants import raft_changes as changes
 from tests.simulation.mutants.availability import AVAILABILITY_MUTANTS
 from tests.simulation.mutants.blobs import CARRIED_MUTANTS
 from tests.simulation.mutants.databases import DATABASE_MUTANTS
@@ -21,7 +22,6 @@ from tests.simulation.replacement import REPLACEMENT_SCENARIO
 from tests.simulation.restores import RESTORE_SCENARIO
 from tests.simulation.witnesses import WITNESS_SCENARIO
 from tests.simulation.zones import ZONE_SCENARIO
-from tests.unit.node.raft import change_mutants as changes
 
 #: Faults that create the conditions a mutant needs. With all kinds of faults, these mutants take hundreds of
 #: seeds.

@@ -17,9 +17,9 @@ from raftstorage.node.replica.driver import Driver
 from raftstorage.node.snapshots.install import database_name, switch_database
 from raftstorage.node.wal import Wal
 
+from tests.simulation.mutants import raft_changes as changes
 from tests.simulation.node import SimNode
 from tests.simulation.snapshots import DIRECTORY
-from tests.unit.node.raft import change_mutants as changes
 
 # ---- membership --------------------------------------------------------------------------------------
 

@@ -18,7 +18,7 @@ from raftstorage.node.pack.packer import Packer, SubscriberWaitPolicy
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.records import references
 
-from tests.unit.node.raft.change_mutants import together
+from tests.simulation.mutants.raft_changes import together
 
 
 def removes_a_visible_revision() -> AbstractContextManager[object]:

@@ -14,7 +14,7 @@ from raftstorage.node.engine.types import ApplyResult
 from raftstorage.node.transactions.parts import ParseResult, PartAssembler
 from raftstorage.proto import storage_pb2 as pb
 
-from tests.unit.node.raft.change_mutants import together
+from tests.simulation.mutants.raft_changes import together
 
 
 def mixes_the_parts_of_two_attempts() -> AbstractContextManager[object]:

@@ -12,8 +12,8 @@ from raftstorage.node.snapshots.files import SnapshotFiles
 from raftstorage.node.snapshots.staging import StagingArea, _StagedFile
 from raftstorage.proto import raft_pb2 as pb
 
+from tests.simulation.mutants import raft_changes as changes
 from tests.simulation.snapshots import NodeDisk
-from tests.unit.node.raft import change_mutants as changes
 
 
 def ignores_snapshot_checksums() -> AbstractContextManager[object]:

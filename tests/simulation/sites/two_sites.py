@@ -12,7 +12,7 @@ from tests.simulation.sites.applications import Reader, Writer
 from tests.simulation.sites.scenario import Outcome, Scenario
 from tests.simulation.sites.site import Site
 from tests.simulation.world import Trace, Violation, World
-from tests.unit.node.engine.commands import everything
+from tests.support.engine_commands import everything
 
 #: Range of the time between two promotions.
 WORK_SECONDS = (1.0, 8.0)

@@ -9,7 +9,7 @@ from tests.simulation.history import Committed
 from tests.simulation.node import SimNode
 from tests.simulation.pack_model import to_committed
 from tests.simulation.sweep.client import PendingCall
-from tests.unit.node.engine.commands import everything
+from tests.support.engine_commands import everything
 
 
 class Transaction(NamedTuple):

@@ -37,10 +37,10 @@ from raftstorage.proto.transport.tls import TLS_VARIABLE, client_access
 from typer.testing import CliRunner
 from ZODB.POSException import ReadOnlyError, StorageError
 
-from tests.e2e.nodes import ALIVE, serving
 from tests.support.certificates import Authority
 from tests.support.channels import command_channel
 from tests.support.in_process import SECONDS, Nodes
+from tests.support.node_process import ALIVE, serving
 
 pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("as_command")]
 

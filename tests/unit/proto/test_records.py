@@ -17,6 +17,7 @@ from raftstorage.proto.records import OPCODES_PER_STEP, references, scan
 from ZODB.serialize import referencesf
 from zodbpickle import pickle as zodbpickle
 
+from tests.support.engine_commands import p64
 from tests.support.fuzzing import explore
 from tests.support.pickles import (
     BOMBS,
@@ -25,7 +26,6 @@ from tests.support.pickles import (
     a_database,
     states,
 )
-from tests.unit.node.engine.commands import p64
 
 
 def test_references_match_zodb_for_real_records() -> None:

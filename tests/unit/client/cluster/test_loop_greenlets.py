@@ -71,7 +71,7 @@ faulthandler.dump_traceback_later(60, exit=True)
 gevent.monkey.patch_all()
 import psutil
 from pathlib import Path
-from tests.e2e.shared_directory import owner
+from tests.support.embedded import owner
 requests = [gevent.spawn(db.run, lambda connection: len(connection.root())) for _ in range(2)]
 print([each.get() for each in requests])
 server = psutil.Process(owner(Path(sys.argv[1].removeprefix("embedded:"))))

@@ -30,8 +30,8 @@ from raftstorage.node.versions import VERSIONS
 from raftstorage.proto import OID_SKIP_LEVEL
 from ZODB.utils import maxtid
 
+from tests.support.engine_commands import change, in_fragments, p64
 from tests.support.engines import RocksEngine
-from tests.unit.node.engine.commands import change, in_fragments, p64
 
 CLUSTER, HISTORY, INSTANCE = "c" * 32, "a" * 32, "1" * 32
 VOTERS = Membership(

@@ -10,8 +10,8 @@ from raftstorage.node.raft.types import Entry, EntryKind
 from raftstorage.node.snapshots.install import InstalledDatabase
 from raftstorage.node.wal import Wal
 
+from tests.support.engine_commands import feed
 from tests.support.engines import MemoryEngine
-from tests.unit.node.engine.commands import feed
 from tests.unit.node.wal.log_directory import cut, entries, filled, reopened
 
 

@@ -11,9 +11,9 @@ from raftstorage.proto import EPOCHS_LEVEL
 from raftstorage.proto.admin_pb2 import StatusReply
 from raftstorage.proto.storage_pb2 import Command
 
+from tests.support.engine_commands import change, in_fragments
 from tests.support.memory_store import MemoryStore
 from tests.unit.node.engine.catalog_commands import apply, create, drop, enable_databases, to
-from tests.unit.node.engine.commands import change, in_fragments
 
 CREATE, DROP = create("named"), drop("named")
 

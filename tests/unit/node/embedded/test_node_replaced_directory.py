@@ -15,7 +15,7 @@ import pytest
 from raftstorage.client import open as open_database
 from raftstorage.node.engine.types import EngineError
 
-from tests.e2e.shared_directory import owner
+from tests.support.embedded import owner
 from tests.unit.node.embedded.helpers import directory, locked
 from tests.unit.node.embedded.other_process import sharing
 

@@ -7,9 +7,9 @@ import os
 from raftstorage.proto import BLOB_CHUNK_BYTES
 from raftstorage.proto import storage_pb2 as pb
 
+from tests.support.engine_commands import change, in_fragments, p64
 from tests.support.engines import StoreEngine
 from tests.unit.node.engine.blob_model import crc
-from tests.unit.node.engine.commands import change, in_fragments, p64
 
 UP, OTHER = b"U" * 16, b"V" * 16
 DATA = os.urandom(2 * BLOB_CHUNK_BYTES + 1000)

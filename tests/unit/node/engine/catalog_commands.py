@@ -13,7 +13,7 @@ from raftstorage.node.raft.types import Entry, EntryKind
 from raftstorage.proto import DATABASES_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 
-from tests.unit.node.engine.commands import entry
+from tests.support.engine_commands import entry
 
 #: The data of a MEMBERSHIP entry that enables named databases.
 LEVEL = replace(Membership.initial({1: "a:1"}), level=DATABASES_LEVEL).encode()

@@ -14,9 +14,9 @@ from raftstorage.node.engine.engine import MAX_OID_ALLOCATION, TRANSACTION_ID_RE
 from raftstorage.node.engine.types import Z64, ApplyResult, PackedError, ScanPosition, append_page
 from raftstorage.proto import storage_pb2 as pb
 
+from tests.support.engine_commands import entry, p64
 from tests.support.engines import MemoryEngine, StoreEngine
 from tests.unit.node.engine.blob_model import blob_commands, check_blobs
-from tests.unit.node.engine.commands import entry, p64
 from tests.unit.node.engine.model import HALF, LAST, OIDS, Model, ModelRevision, commands, mangled, u64
 
 counts = st.sampled_from([0, 1, 3, 4096, MAX_OID_ALLOCATION, MAX_OID_ALLOCATION + 1, 2 * HALF - 1])

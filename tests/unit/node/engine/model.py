@@ -10,8 +10,8 @@ from raftstorage.node.engine.engine import MAX_OID_ALLOCATION
 from raftstorage.node.engine.types import Z64, ApplyResult, Conflict, Pack, PackedError, Revision
 from raftstorage.proto import storage_pb2 as pb
 
+from tests.support.engine_commands import p64
 from tests.unit.node.engine.blob_model import UploadsModel, blobs, crc, fits
-from tests.unit.node.engine.commands import p64
 
 HALF, LAST = 1 << 63, b"\xff" * 8
 OIDS = [*range(5), HALF - 1, HALF, HALF + 3, 2 * HALF - 1]

@@ -7,8 +7,8 @@ from typing import Any
 from raftstorage.node.engine.types import ApplyResult
 from raftstorage.proto import storage_pb2 as pb
 
+from tests.support.engine_commands import change, feed, in_fragments, p64
 from tests.support.engines import StoreEngine
-from tests.unit.node.engine.commands import change, feed, in_fragments, p64
 
 FOLLOWING = b"f" * 16
 

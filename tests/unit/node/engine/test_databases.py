@@ -18,10 +18,10 @@ from raftstorage.node.engine.types import Z64, DatabaseDropped, EngineError
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.oids import NAMED_OID_LIMIT
 
+from tests.support.engine_commands import allocate, change, p64
 from tests.support.memory_store import MemoryStore
 from tests.unit.node.engine.blob_commands import commit, upload, with_blob
 from tests.unit.node.engine.catalog_commands import apply, create, drop, enable_databases, to
-from tests.unit.node.engine.commands import allocate, change, p64
 from tests.unit.node.engine.tier_commands import tier_command
 
 RETENTION = 4

@@ -21,11 +21,11 @@ from raftstorage.node.raft.types import Entry, EntryKind
 from raftstorage.node.wal import Wal
 from raftstorage.proto import storage_pb2 as pb
 
+from tests.support.engine_commands import entry, in_fragments, p64
 from tests.support.memory_store import MemoryStore
 from tests.unit.node.engine.blob_commands import upload
 from tests.unit.node.engine.blob_model import crc
 from tests.unit.node.engine.catalog_commands import LEVEL, create, drop, rename, to
-from tests.unit.node.engine.commands import entry, in_fragments, p64
 
 STEPS = 250
 RETENTION = 12

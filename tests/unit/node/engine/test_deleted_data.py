@@ -22,10 +22,10 @@ from raftstorage.node.service.reads import handlers
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tids import next_tid, previous_tid
 
+from tests.support.engine_commands import finish, p64
 from tests.support.engine_writer import EngineWriter, batches
 from tests.support.memory_store import MemoryStore
 from tests.unit.node.engine.catalog_commands import apply, create, drop, enable_databases
-from tests.unit.node.engine.commands import finish, p64
 from tests.unit.node.engine.tier_commands import TOKEN, tier_command
 
 #: The budget of one step, and the number of range deletions in a whole test.

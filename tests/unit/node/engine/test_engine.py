@@ -14,8 +14,8 @@ from hypothesis import strategies as st
 from raftstorage.node.engine.types import Z64, EngineError, Revision, ScanPosition
 from raftstorage.proto import storage_pb2 as pb
 
+from tests.support.engine_commands import allocate, entry, everything, feed, p64
 from tests.support.engines import MemoryEngine, RocksEngine, StoreEngine
-from tests.unit.node.engine.commands import allocate, entry, everything, feed, p64
 
 ROOT = Path(__file__).parents[4]
 

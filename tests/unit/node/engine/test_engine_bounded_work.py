@@ -14,9 +14,9 @@ from raftstorage.node.engine.reads.reader import (
 from raftstorage.node.engine.types import Z64, ScanPosition
 from raftstorage.proto import storage_pb2 as pb
 
+from tests.support.engine_commands import change, entry, everything, feed, in_fragments, p64
 from tests.support.engines import StoreEngine
 from tests.support.fragments import MAX_FRAGMENT_BYTES, MAX_FRAGMENT_ITEMS, split_into_fragments
-from tests.unit.node.engine.commands import change, entry, everything, feed, in_fragments, p64
 from tests.unit.node.engine.counting_store import CountingStore
 
 A, B = b"A" * 16, b"B" * 16

@@ -16,9 +16,9 @@ from raftstorage.node.engine.store.rocksdb import RocksStore
 from raftstorage.node.engine.types import Z64, EngineError, Revision, ScanPosition
 from raftstorage.proto import storage_pb2 as pb
 
+from tests.support.engine_commands import allocate, feed, p64
 from tests.support.engines import MemoryEngine, RocksEngine, StoreEngine
 from tests.support.memory_store import MemoryStore
-from tests.unit.node.engine.commands import allocate, feed, p64
 
 LAST = b"\xff" * 8
 

@@ -11,9 +11,9 @@ from hypothesis import strategies as st
 from hypothesis.stateful import rule
 from raftstorage.node.engine.engine import TRANSACTION_ID_RETENTION
 
+from tests.support.engine_commands import entry
 from tests.support.engines import MemoryEngine, RocksEngine, StoreEngine
 from tests.support.fuzzing import explore
-from tests.unit.node.engine.commands import entry
 from tests.unit.node.engine.machine import EngineMachine
 from tests.unit.node.engine.model import Model, commands, mangled
 

@@ -7,10 +7,10 @@ from raftstorage.node.engine.types import PackedError
 from raftstorage.proto import FILLING_LEVEL, GAPS_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 
+from tests.support.engine_commands import change, everything, feed, p64
 from tests.support.engines import MemoryEngine, StoreEngine
 from tests.unit.node.engine.blob_commands import commit
 from tests.unit.node.engine.catalog_commands import enable_databases
-from tests.unit.node.engine.commands import change, everything, feed, p64
 
 
 def restore(tid, *oids, status=b" "):

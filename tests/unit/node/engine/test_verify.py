@@ -18,11 +18,11 @@ from raftstorage.node.engine.types import OperationInterrupted, PackedError
 from raftstorage.node.engine.verify import BYTES_PER_STEP, ITEMS_PER_STEP, MAX_REPORTED_PROBLEMS, DatabaseScan
 from raftstorage.proto import storage_pb2 as pb
 
+from tests.support.engine_commands import change, feed, in_fragments, p64
 from tests.support.engines import MemoryEngine, RocksEngine, StoreEngine
 from tests.support.fuzzing import explore
 from tests.support.memory_store import MemoryStore
 from tests.unit.node.engine.blob_commands import DATA, upload, with_blob
-from tests.unit.node.engine.commands import change, feed, in_fragments, p64
 from tests.unit.node.engine.machine import EngineMachine
 from tests.unit.node.pack.fake_node import record
 

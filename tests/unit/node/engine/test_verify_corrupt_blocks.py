@@ -14,9 +14,9 @@ from raftstorage.node.engine.store.rocksdb import RocksStore
 from raftstorage.node.engine.types import EngineError
 from raftstorage.node.engine.verify import scan_batches
 
+from tests.support.engine_commands import change, feed, in_fragments, p64
 from tests.support.engines import RocksEngine, StoreEngine
 from tests.support.memory_store import MemoryStore
-from tests.unit.node.engine.commands import change, feed, in_fragments, p64
 
 OBJECTS = 3000
 

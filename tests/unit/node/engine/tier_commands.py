@@ -5,9 +5,9 @@ from __future__ import annotations
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tier import DEFAULT_FOLDER
 
+from tests.support.engine_commands import p64
 from tests.unit.node.engine.blob_commands import DATA
 from tests.unit.node.engine.blob_model import crc
-from tests.unit.node.engine.commands import p64
 
 TOKEN = b"T" * 16
 

@@ -10,8 +10,8 @@ from raftstorage.node.raft.types import Entry, EntryKind, NotLeader
 from raftstorage.proto import SUBSCRIPTIONS_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 
+from tests.support.engine_commands import p64, run
 from tests.support.engines import MemoryEngine
-from tests.unit.node.engine.commands import p64, run
 
 ONE, TWO = b"1" * 16, b"2" * 16
 

@@ -11,9 +11,9 @@ from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.records import references
 
 from tests.simulation.mutants import packs as mutants
+from tests.support.engine_commands import p64, run
 from tests.support.engines import MemoryEngine, StoreEngine
 from tests.support.memory_store import MemoryStore
-from tests.unit.node.engine.commands import p64, run
 from tests.unit.node.pack import fake_node
 from tests.unit.node.pack.fake_node import TWO, Node, leading, record
 

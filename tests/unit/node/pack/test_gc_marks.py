@@ -12,7 +12,7 @@ from raftstorage.node.raft.types import NotLeader
 from raftstorage.proto import storage_pb2 as pb
 
 from tests.simulation.mutants.packs import resumes_gc_without_later_commits
-from tests.unit.node.engine.commands import p64
+from tests.support.engine_commands import p64
 from tests.unit.node.pack.fake_node import ONE, TWO, Node, leading
 
 

@@ -12,9 +12,9 @@ from raftstorage.node.pack.gc import fast_references
 from raftstorage.proto.records import references
 from zodbpickle import pickle as zodbpickle
 
+from tests.support.engine_commands import p64
 from tests.support.fuzzing import explore
 from tests.support.pickles import BOMBS, Pickled, Reference, a_database, states
-from tests.unit.node.engine.commands import p64
 
 
 def test_records_of_a_database() -> None:

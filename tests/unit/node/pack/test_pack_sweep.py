@@ -18,8 +18,8 @@ from tests.simulation.sweep.client import PendingCall
 from tests.simulation.sweep.cluster import PART_BYTES, Cluster, Procedure, is_distinct, sweep
 from tests.simulation.sweep.model import check_blobs, list_blobs
 from tests.simulation.sweep.node import PROPOSE
+from tests.support.engine_commands import everything, p64
 from tests.support.sweeps import Event, Interruption
-from tests.unit.node.engine.commands import everything, p64
 
 ROOT, SHELF, ITEM = map(p64, range(3))
 #: Each batch of garbage has an object that stays lost, an object that the commit links again, and its child.

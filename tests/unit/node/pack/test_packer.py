@@ -7,8 +7,8 @@ from raftstorage.node.raft.types import Entry, EntryKind
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tids import timestamp_tid
 
+from tests.support.engine_commands import p64
 from tests.unit.node.engine.catalog_commands import enable_databases
-from tests.unit.node.engine.commands import p64
 from tests.unit.node.engine.site_commands import TAKEOVER
 from tests.unit.node.pack.fake_node import ONE, TWO, Node, leading
 

@@ -11,7 +11,7 @@ from raftstorage.node.raft.types import Entry, EntryKind
 from raftstorage.proto import FILLING_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 
-from tests.unit.node.engine.commands import p64, run
+from tests.support.engine_commands import p64, run
 from tests.unit.node.pack.fake_node import ONE, TWO, Node, leading, record
 
 

@@ -13,8 +13,8 @@ from raftstorage.node.raft.types import Entry, EntryKind
 from raftstorage.proto import FILLING_LEVEL, KEEP_GARBAGE_ATTRIBUTE, KEEP_GARBAGE_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 
+from tests.support.engine_commands import change, feed, p64
 from tests.unit.node.engine.blob_commands import commit
-from tests.unit.node.engine.commands import change, feed, p64
 from tests.unit.node.pack import fake_node
 from tests.unit.node.pack.fake_node import ONE, TWO, Node, leading
 

@@ -8,8 +8,8 @@ import pytest
 from raftstorage.node.raft.types import Entry, EntryKind
 from raftstorage.proto import storage_pb2 as pb
 
+from tests.support.engine_commands import p64
 from tests.unit.node.engine.catalog_commands import LEVEL
-from tests.unit.node.engine.commands import p64
 from tests.unit.node.engine.site_commands import stop
 from tests.unit.node.pack.fake_node import ONE, TWO, Node, leading
 

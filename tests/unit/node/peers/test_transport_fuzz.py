@@ -36,8 +36,8 @@ from raftstorage.proto import raft_pb2 as pb
 
 from tests.support import fuzzing as fuzz
 from tests.support.fuzzing import explore
+from tests.support.memory_log import MemoryLog
 from tests.unit.node.peers.fuzzed_peers import Fuzzed
-from tests.unit.node.raft.memory_log import MemoryLog
 from tests.unit.node.raft.raft_cluster import Timeouts
 
 pytestmark = pytest.mark.integration

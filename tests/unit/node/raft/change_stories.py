@@ -7,8 +7,8 @@ from collections.abc import Callable
 from raftstorage.node.raft.membership import Change
 from raftstorage.node.raft.types import EntryKind, Message, MessageType, Role
 
-from tests.unit.node.raft import change_mutants as mutants
-from tests.unit.node.raft.mutants import Mutant
+from tests.simulation.mutants import raft_changes as mutants
+from tests.simulation.mutants.raft import Mutant
 from tests.unit.node.raft.one_node import ELECTION, role
 from tests.unit.node.raft.raft_cluster import Cluster
 from tests.unit.node.raft.raft_node import Snapshot

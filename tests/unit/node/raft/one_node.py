@@ -6,7 +6,7 @@ from typing import Any
 
 from raftstorage.node.raft.types import Entry, EntryKind, HardState, Message, MessageType, Role
 
-from tests.unit.node.raft.memory_log import MemoryLog
+from tests.support.memory_log import MemoryLog
 from tests.unit.node.raft.raft_cluster import Cluster
 
 ELECTION = 10  # the default Config.election_ticks, which is node 1's timeout in the harness

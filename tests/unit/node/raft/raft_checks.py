@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 from raftstorage.node.raft.types import Entry, Message, MessageType, ReadState
 
-from tests.unit.node.raft.memory_log import Violation
+from tests.support.memory_log import Violation
 from tests.unit.node.raft.raft_node import Node
 from tests.unit.node.raft.trace_format import show_membership
 

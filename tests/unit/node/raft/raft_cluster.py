@@ -12,7 +12,7 @@ from raftstorage.node.raft.core import RaftCore
 from raftstorage.node.raft.membership import Change, Membership
 from raftstorage.node.raft.types import Config, Entry, Message, Output, RandomSource, Role
 
-from tests.unit.node.raft.memory_log import MemoryLog, Violation
+from tests.support.memory_log import MemoryLog, Violation
 from tests.unit.node.raft.raft_checks import Checks
 from tests.unit.node.raft.raft_node import Before, Node, Snapshot
 from tests.unit.node.raft.trace_format import show, show_entry, show_membership, show_persist

@@ -19,7 +19,7 @@ from raftstorage.node.raft.types import (
     Role,
 )
 
-from tests.unit.node.raft.memory_log import MemoryLog
+from tests.support.memory_log import MemoryLog
 
 ALL = 1 << 40
 

@@ -30,7 +30,7 @@ from typing import Any
 from raftstorage.node.raft.membership import Change, Member, MemberRole, MembershipError
 from raftstorage.node.raft.types import Entry, EntryKind, HardState, Message, NotLeader
 
-from tests.unit.node.raft.memory_log import MemoryLog
+from tests.support.memory_log import MemoryLog
 from tests.unit.node.raft.raft_cluster import Cluster
 from tests.unit.node.raft.raft_node import Node
 from tests.unit.node.raft.trace_format import show, show_entry, show_membership

@@ -12,7 +12,7 @@ from raftstorage.node.raft.types import (
     EntryKind,
 )
 
-from tests.unit.node.raft.memory_log import MemoryLog
+from tests.support.memory_log import MemoryLog
 from tests.unit.node.raft.raft_cluster import Cluster, Timeouts
 
 BEGIN = Membership.initial((1, 2, 3))

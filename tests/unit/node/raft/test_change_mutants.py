@@ -8,12 +8,12 @@ from collections.abc import Callable
 import pytest
 from raftstorage.node.raft.types import RaftInvariantError
 
+from tests.simulation.mutants import raft_changes as change_mutants
+from tests.simulation.mutants.raft import CAUGHT, RUNS, Mutant
+from tests.simulation.mutants.raft_changes import CHANGE_MUTANTS
 from tests.support.seeds import check_recorded_seed
-from tests.unit.node.raft import change_mutants
-from tests.unit.node.raft.change_mutants import CHANGE_MUTANTS
 from tests.unit.node.raft.change_stories import STORIES
 from tests.unit.node.raft.chaos_changes import run
-from tests.unit.node.raft.mutants import CAUGHT, RUNS, Mutant
 
 
 @pytest.mark.parametrize("mutant", CHANGE_MUTANTS, ids=lambda mutant: mutant.__name__)

@@ -16,6 +16,7 @@ from raftstorage.node.raft.types import (
     Role,
 )
 
+from tests.support.memory_log import MemoryLog
 from tests.unit.node.raft.changes import (
     add_learner,
     kinds,
@@ -26,7 +27,6 @@ from tests.unit.node.raft.changes import (
     remove,
     voters_of,
 )
-from tests.unit.node.raft.memory_log import MemoryLog
 from tests.unit.node.raft.one_node import ELECTION, deliver_message, role, sent_by
 from tests.unit.node.raft.raft_cluster import Cluster, Timeouts
 

@@ -12,6 +12,7 @@ from raftstorage.node.raft.types import (
     Role,
 )
 
+from tests.support.memory_log import MemoryLog
 from tests.unit.node.raft.changes import (
     add_learner,
     led,
@@ -22,7 +23,6 @@ from tests.unit.node.raft.changes import (
     remove,
     voters_of,
 )
-from tests.unit.node.raft.memory_log import MemoryLog
 from tests.unit.node.raft.one_node import ELECTION, deliver_message, role, sent_by
 from tests.unit.node.raft.raft_cluster import Cluster
 

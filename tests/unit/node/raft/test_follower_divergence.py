@@ -8,7 +8,7 @@ import pytest
 from raftstorage.node.raft.core import RaftCore
 from raftstorage.node.raft.types import HardState, LogDiverged, Message, MessageType, Output, Role
 
-from tests.unit.node.raft.memory_log import MemoryLog
+from tests.support.memory_log import MemoryLog
 from tests.unit.node.raft.snapshot_clusters import BEGIN, commands, core_on
 
 APPEND, ACK, VOTE_REPLY = MessageType.APPEND, MessageType.APPEND_REPLY, MessageType.VOTE_REPLY

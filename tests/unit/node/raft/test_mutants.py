@@ -7,9 +7,7 @@ from collections.abc import Callable
 import pytest
 from raftstorage.node.raft.types import Message, MessageType, RaftInvariantError, Role
 
-from tests.support.seeds import check_recorded_seed
-from tests.unit.node.raft.chaos import Chaos
-from tests.unit.node.raft.mutants import (
+from tests.simulation.mutants.raft import (
     CAUGHT,
     MUTANTS,
     RARE,
@@ -18,6 +16,8 @@ from tests.unit.node.raft.mutants import (
     commits_older_terms,
     forgets_its_vote,
 )
+from tests.support.seeds import check_recorded_seed
+from tests.unit.node.raft.chaos import Chaos
 from tests.unit.node.raft.one_node import role
 from tests.unit.node.raft.raft_cluster import Cluster, Violation
 

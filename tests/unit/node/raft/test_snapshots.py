@@ -11,7 +11,7 @@ from raftstorage.node.raft.types import (
     MessageType,
 )
 
-from tests.unit.node.raft.memory_log import MemoryLog
+from tests.support.memory_log import MemoryLog
 from tests.unit.node.raft.one_node import ELECTION, deliver_message
 from tests.unit.node.raft.raft_cluster import Cluster
 from tests.unit.node.raft.snapshot_clusters import beat, behind, commands, core_on

@@ -18,7 +18,7 @@ from raftstorage.node.raft.types import (
     SnapshotBase,
 )
 
-from tests.unit.node.raft.memory_log import MemoryLog
+from tests.support.memory_log import MemoryLog
 from tests.unit.node.raft.one_node import deliver_message, role, sent_by
 from tests.unit.node.raft.raft_cluster import Cluster
 from tests.unit.node.raft.snapshot_clusters import BEGIN, beat, behind, commands, core_on

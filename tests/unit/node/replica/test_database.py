@@ -14,9 +14,9 @@ from raftstorage.node.replica.driver import Driver
 from raftstorage.proto import DATABASES_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 
+from tests.support.engine_commands import allocate, change, p64
 from tests.unit.node.engine.blob_commands import commit
 from tests.unit.node.engine.catalog_commands import LEVEL, create, drop
-from tests.unit.node.engine.commands import allocate, change, p64
 from tests.unit.node.replica.driver_cluster import Cluster, run, until
 
 

@@ -12,9 +12,9 @@ from raftstorage.node.replica.driver import MAX_INLINE_ENTRIES, LeadershipLost
 from raftstorage.node.replica.log_writer import LogWriter
 from raftstorage.proto import EPOCHS_LEVEL
 
+from tests.support.engine_commands import change, p64
 from tests.support.memory_store import MemoryStore
 from tests.unit.node.engine.blob_commands import commit
-from tests.unit.node.engine.commands import change, p64
 from tests.unit.node.replica.driver_cluster import COMMAND, Cluster, run, until
 
 (COMMIT,) = commit(10, change(1))

@@ -19,8 +19,8 @@ from raftstorage.proto import admin_pb2 as pb
 from raftstorage.proto import storage_pb2
 
 from tests.support.blocking import forbid_blocking_calls
+from tests.support.engine_commands import change, feed, in_fragments, p64
 from tests.support.engines import MemoryEngine
-from tests.unit.node.engine.commands import change, feed, in_fragments, p64
 
 
 def run(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., None]:

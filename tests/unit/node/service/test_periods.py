@@ -27,9 +27,9 @@ from raftstorage.proto.periods import (
 )
 from raftstorage.proto.tids import Z64, next_tid, timestamp_tid
 
+from tests.support.engine_commands import feed
 from tests.support.engines import MemoryEngine
 from tests.unit.node.engine.catalog_commands import enable_databases
-from tests.unit.node.engine.commands import feed
 
 START, INTERVAL, HOUR = 1_800_000_000.0, 600, 3600
 

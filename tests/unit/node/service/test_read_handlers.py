@@ -13,9 +13,9 @@ from raftstorage.node.service.reads import handlers as read_handlers
 from raftstorage.node.service.reads.scheduler import ReadScheduler
 from raftstorage.proto import storage_pb2 as pb
 
+from tests.support.engine_commands import change, everything, feed, in_fragments, p64
 from tests.support.engines import MemoryEngine
 from tests.support.fragments import split_into_fragments
-from tests.unit.node.engine.commands import change, everything, feed, in_fragments, p64
 from tests.unit.node.service.harness import run, world
 
 

@@ -10,9 +10,9 @@ from raftstorage.node.service.reads.handlers import SLICE_BYTES, read_transactio
 from raftstorage.proto import BLOB_CHUNK_BYTES
 from raftstorage.proto import storage_pb2 as pb
 
+from tests.support.engine_commands import feed, p64
 from tests.support.engines import MemoryEngine
 from tests.unit.node.engine.blob_commands import blob_keys, commit, upload, with_blob
-from tests.unit.node.engine.commands import feed, p64
 from tests.unit.node.engine.tier_commands import mark, tier_command
 
 

@@ -16,8 +16,8 @@ from raftstorage.proto import PIECES_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tids import next_tid
 
+from tests.support.engine_commands import change, feed, in_fragments, p64
 from tests.support.engines import MemoryEngine
-from tests.unit.node.engine.commands import change, feed, in_fragments, p64
 
 
 class Site:

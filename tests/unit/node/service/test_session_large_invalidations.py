@@ -13,7 +13,7 @@ from raftstorage.node.engine.schema import OIDS_PER_PAGE
 from raftstorage.node.service.session import PIECE_PAGES, LargeInvalidation
 from raftstorage.proto import storage_pb2 as pb
 
-from tests.unit.node.engine.commands import change, in_fragments, p64
+from tests.support.engine_commands import change, in_fragments, p64
 from tests.unit.node.replica.driver_cluster import until
 from tests.unit.node.service.harness import Client, World, run, world
 from tests.unit.node.service.invalidation_client import listening

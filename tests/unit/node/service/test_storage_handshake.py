@@ -9,7 +9,7 @@ from raftstorage.proto import PROTOCOL_VERSION
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tids import previous_tid
 
-from tests.unit.node.engine.commands import feed
+from tests.support.engine_commands import feed
 from tests.unit.node.service.harness import run, world
 from tests.unit.node.service.messages import commit, hello
 

@@ -23,8 +23,8 @@ from raftstorage.proto.tier import (
     owner_key,
 )
 
+from tests.support.engine_commands import feed, p64
 from tests.unit.node.engine.blob_commands import commit, upload, with_blob
-from tests.unit.node.engine.commands import feed, p64
 from tests.unit.node.engine.tier_commands import TOKEN, mark, tier_command
 from tests.unit.node.service.harness import FakeDriver
 

@@ -12,8 +12,8 @@ from raftstorage.proto import HISTORY_LEVEL, MAX_PART_BYTES, PARTS_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tids import MAX_CLIENT_TID, next_tid
 
+from tests.support.engine_commands import entry
 from tests.support.engines import MemoryEngine
-from tests.unit.node.engine.commands import entry
 
 LIMITS = SessionLimits(max_record_bytes=100, max_transaction_bytes=200_000)
 OID = b"\0" * 7 + b"\1"

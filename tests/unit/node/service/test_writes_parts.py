@@ -21,8 +21,8 @@ from raftstorage.proto import INTERLEAVED_LEVEL, MAX_PART_BYTES, PARTS_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 
 from tests.support.blocking import forbid_blocking_calls
+from tests.support.engine_commands import run as commands
 from tests.support.transaction_parts import split_transaction
-from tests.unit.node.engine.commands import run as commands
 from tests.unit.node.service.harness import Client, oid, run, stopped_clock, world
 
 A, B = b"A" * 16, b"B" * 16

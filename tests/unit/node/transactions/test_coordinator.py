@@ -13,7 +13,7 @@ from raftstorage.proto import LAST_TICKET
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tids import MAX_CLIENT_TID, timestamp_tid
 
-from tests.unit.node.engine.commands import feed, in_fragments
+from tests.support.engine_commands import feed, in_fragments
 from tests.unit.node.transactions.fake_node import NOW, A, B, C, Node, change, oid
 
 

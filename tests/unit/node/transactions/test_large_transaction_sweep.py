@@ -18,8 +18,8 @@ from tests.simulation.sweep.client import PendingCall
 from tests.simulation.sweep.cluster import PART_BYTES, Cluster, Procedure, is_distinct, sweep
 from tests.simulation.sweep.model import check_blobs, check_transactions, list_blobs
 from tests.simulation.sweep.node import PROPOSE
+from tests.support.engine_commands import p64
 from tests.support.sweeps import COMMON_EVENTS, Event, Interruption
-from tests.unit.node.engine.commands import p64
 
 FIRST, SPLIT, CHECKED = map(p64, range(1, 4))
 INITIAL = dict.fromkeys((FIRST, SPLIT, CHECKED), b"initial")

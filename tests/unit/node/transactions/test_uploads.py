@@ -10,8 +10,8 @@ from raftstorage.node.transactions.uploads import EXPIRY_INTERVAL_SECONDS, IDLE_
 from raftstorage.proto import DISCARD_UPLOADS_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 
+from tests.support.engine_commands import change
 from tests.unit.node.engine.blob_commands import OTHER, UP, commit, with_blob
-from tests.unit.node.engine.commands import change
 from tests.unit.node.service.harness import FakeDriver
 
 

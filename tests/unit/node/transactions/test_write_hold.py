@@ -12,7 +12,7 @@ from raftstorage.node.transactions.write_hold import DRAIN_TIMEOUT_SECONDS, HOLD
 from raftstorage.proto import IN_PLACE_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 
-from tests.unit.node.engine.commands import feed, in_fragments
+from tests.support.engine_commands import feed, in_fragments
 from tests.unit.node.transactions.fake_node import NOW, A, B, C, Node, change, oid
 
 OPERATOR = "the operator's session"

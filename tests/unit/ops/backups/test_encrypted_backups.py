@@ -19,8 +19,8 @@ from raftstorage.ops.sites.replicator import Replicator
 from raftstorage.ops.sites.sources import open_backup_source
 from raftstorage.proto.stores.interface import BACKUP_KEY_VARIABLE
 
-from tests.e2e.released import software
 from tests.support.in_process import Nodes
+from tests.support.released import software
 from tests.unit.ops.backups.runs import commit_blob, read_manifest, run_cli
 
 pytestmark = pytest.mark.integration

@@ -35,7 +35,7 @@ from raftstorage.proto.tids import format_tid_time, parse_point_in_time
 from typer.testing import CliRunner
 from ZODB.POSException import UndoError
 
-from tests.e2e.released import DATA, software, unpack
+from tests.support.released import DATA, software, unpack
 from tests.unit.ops.backups.simulated_time import DAY, SimulatedTime
 
 pytestmark = pytest.mark.integration

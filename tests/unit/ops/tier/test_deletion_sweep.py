@@ -24,8 +24,8 @@ from raftstorage.proto.tier import BLOBS_PREFIX, HALT_KEY, BlobKey
 
 from tests.simulation.tier.store import Bucket, BucketClient, StoredObject
 from tests.simulation.world import World
+from tests.support.engine_commands import p64
 from tests.support.sweeps import Event, Step, StepRecorder, combine, sweep
-from tests.unit.node.engine.commands import p64
 
 GRACE_SECONDS, INTERVAL_SECONDS = 100, 60
 #: Enough for two interruptions, each of which may start the grace period again.

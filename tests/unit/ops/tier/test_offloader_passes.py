@@ -14,7 +14,7 @@ from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.stores.interface import Refused, Unavailable
 from raftstorage.proto.tids import Z64, next_tid, timestamp_tid
 
-from tests.unit.node.engine.commands import p64
+from tests.support.engine_commands import p64
 
 EPOCH, NOW = Epoch(1, b"token"), 1_700_000_000
 SETTINGS = Settings(after_seconds=100, min_size=10, sweep_seconds=10_000)

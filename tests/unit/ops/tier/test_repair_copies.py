@@ -14,8 +14,8 @@ from raftstorage.proto.stores.directory import DirectoryStore
 from raftstorage.proto.stores.interface import Archived
 from raftstorage.proto.tier import BlobKey
 
+from tests.support.engine_commands import p64
 from tests.unit.node.engine.blob_model import crc
-from tests.unit.node.engine.commands import p64
 
 DATA = b"data"
 BLOB = OffloadedBlob(BlobKey("default", 1, p64(1), p64(5)), len(DATA), crc(DATA))

@@ -13,7 +13,7 @@ from raftstorage.proto.stores.directory import DirectoryStore
 from raftstorage.proto.stores.interface import Refused, StoreError
 from raftstorage.proto.tier import BlobKey, epoch_key, sweep_key
 
-from tests.unit.node.engine.commands import p64
+from tests.support.engine_commands import p64
 
 EPOCH, FIRST_EPOCH, NOW, GRACE = Epoch(9, b"token"), 3, 1_700_000_000, 100
 

@@ -9,8 +9,8 @@ from raftstorage.proto.stores.directory import DirectoryStore
 from raftstorage.proto.stores.interface import Archived, Unavailable
 from raftstorage.proto.tier import BlobKey
 
+from tests.support.engine_commands import p64
 from tests.unit.node.engine.blob_model import crc
-from tests.unit.node.engine.commands import p64
 
 
 @pytest.mark.parametrize(

@@ -16,6 +16,7 @@ from raftstorage.node.engine.types import EngineError
 from raftstorage.proto import BLOB_CHUNK_BYTES
 from raftstorage.proto import storage_pb2 as pb
 
+from tests.support.engine_commands import change, everything, feed, p64
 from tests.support.engines import MemoryEngine, RocksEngine, StoreEngine
 from tests.support.memory_store import MemoryStore
 from tests.unit.node.engine.blob_commands import (
@@ -30,7 +31,6 @@ from tests.unit.node.engine.blob_commands import (
     with_blob,
 )
 from tests.unit.node.engine.blob_model import crc
-from tests.unit.node.engine.commands import change, everything, feed, p64
 from tests.unit.node.engine.counting_store import CountingStore
 
 

@@ -23,11 +23,11 @@ from raftstorage.node.wal import Wal
 from raftstorage.proto import BLOB_CHUNK_BYTES, LARGE_CHUNK_BYTES, LARGE_CHUNKS_LEVEL, LINKED_BLOBS_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 
+from tests.support.engine_commands import p64
 from tests.support.engines import MemoryEngine, RocksEngine
 from tests.unit.node.engine import catalog_commands
 from tests.unit.node.engine.blob_commands import DATA, OTHER, blob_keys, chunk, commit, expire, upload, with_blob
 from tests.unit.node.engine.blob_model import crc
-from tests.unit.node.engine.commands import p64
 from tests.unit.node.engine.tier_commands import mark, tier_command
 
 LEVEL = replace(Membership.initial({1: "a:1"}), level=LINKED_BLOBS_LEVEL).encode()

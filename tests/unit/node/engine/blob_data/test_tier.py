@@ -14,10 +14,10 @@ from raftstorage.proto import FIRST_PASS_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tier import DEFAULT_FOLDER, MAX_MARKED_BLOBS, BlobKey
 
+from tests.support.engine_commands import change, feed, finish, p64
 from tests.support.engines import MemoryEngine, RocksEngine, StoreEngine
 from tests.unit.node.engine.blob_commands import DATA, commit, upload, with_blob
 from tests.unit.node.engine.blob_model import crc
-from tests.unit.node.engine.commands import change, feed, finish, p64
 from tests.unit.node.engine.tier_commands import mark, tier_command
 
 OTHER_TOKEN = b"O" * 16

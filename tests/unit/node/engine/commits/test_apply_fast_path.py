@@ -9,8 +9,8 @@ import pytest
 from raftstorage.node.engine.schema import MAX_INLINE_BYTES
 from raftstorage.proto import storage_pb2 as pb
 
+from tests.support.engine_commands import allocate, feed, p64
 from tests.support.engines import MemoryEngine
-from tests.unit.node.engine.commands import allocate, feed, p64
 
 OIDS = range(12)
 

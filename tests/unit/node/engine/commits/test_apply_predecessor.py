@@ -7,10 +7,10 @@ from raftstorage.node.engine.databases import Databases
 from raftstorage.proto import PREDECESSOR_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 
+from tests.support.engine_commands import change, in_fragments, p64
 from tests.support.memory_store import MemoryStore
 from tests.unit.node.engine.blob_commands import upload, with_blob
 from tests.unit.node.engine.catalog_commands import apply, create, enable_databases, to
-from tests.unit.node.engine.commands import change, in_fragments, p64
 
 KINDS = ("small", "blob", "fragmented")  # a small transaction takes the fast path
 

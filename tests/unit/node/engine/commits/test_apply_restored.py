@@ -15,10 +15,10 @@ from raftstorage.proto import FILLING_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.oids import NAMED_OID_LIMIT, RESERVED_RANGE_START
 
+from tests.support.engine_commands import allocate, change, in_fragments, p64
 from tests.support.memory_store import MemoryStore
 from tests.unit.node.engine.blob_commands import upload, with_blob
 from tests.unit.node.engine.catalog_commands import apply, create, enable_databases, to
-from tests.unit.node.engine.commands import allocate, change, in_fragments, p64
 
 HISTORIES, BATCHES = 8, 60
 

@@ -14,10 +14,10 @@ from raftstorage.node.engine.types import ApplyResult
 from raftstorage.node.raft.types import Entry, EntryKind
 from raftstorage.proto import storage_pb2 as pb
 
+from tests.support.engine_commands import change, entry, p64
 from tests.support.memory_store import MemoryStore
 from tests.unit.node.engine.blob_commands import commit, upload, with_blob
 from tests.unit.node.engine.catalog_commands import apply, create, enable_databases, to
-from tests.unit.node.engine.commands import change, entry, p64
 
 CREATE = create("shop")
 BLOB = b"b" * 100

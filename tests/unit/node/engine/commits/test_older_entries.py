@@ -7,8 +7,8 @@ from raftstorage.node.raft.types import Entry, EntryKind
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.util.splice import field_header
 
+from tests.support.engine_commands import p64
 from tests.support.engines import MemoryEngine
-from tests.unit.node.engine.commands import p64
 
 
 def field(number, content):

@@ -12,8 +12,8 @@ from raftstorage.proto import EPOCHS_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.epochs import UNRECORDED, Ancestry, Epoch, Position, Presence, compare
 
+from tests.support.engine_commands import feed, p64
 from tests.support.engines import MemoryEngine
-from tests.unit.node.engine.commands import feed, p64
 from tests.unit.node.engine.site_commands import TAKEOVER, follow, replicated_commit, set_site_role, write
 
 SOURCE = Position(p64(20), 0, (Epoch(b"a", p64(0), 0), Epoch(b"b", p64(10), 0)))

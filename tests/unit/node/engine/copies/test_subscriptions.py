@@ -10,9 +10,9 @@ from raftstorage.proto import CONFIRMED_TIME_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tids import timestamp_tid
 
+from tests.support.engine_commands import change, feed, in_fragments
 from tests.support.engines import MemoryEngine, RocksEngine
 from tests.unit.node.engine.catalog_commands import enable_databases
-from tests.unit.node.engine.commands import change, feed, in_fragments
 
 HOUR = 3600.0
 BEGIN = 1_700_000_000.0

@@ -24,11 +24,11 @@ from raftstorage.node.raft.membership import Membership
 from raftstorage.node.raft.types import Entry, EntryKind
 from raftstorage.proto import storage_pb2 as pb
 
+from tests.support.engine_commands import allocate, change, entry, feed, in_fragments, p64, run
 from tests.support.engines import MemoryEngine, RocksEngine, StoreEngine
 from tests.support.fragments import split_into_fragments
 from tests.support.fuzzing import explore
 from tests.unit.node.engine.blob_model import CHUNK, UPLOADS, blob_commands
-from tests.unit.node.engine.commands import allocate, change, entry, feed, in_fragments, p64, run
 from tests.unit.node.engine.machine import EngineMachine
 from tests.unit.node.engine.model import commands
 

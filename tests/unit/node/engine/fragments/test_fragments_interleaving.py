@@ -11,8 +11,8 @@ import pytest
 from raftstorage.node.engine.types import ApplyResult
 from raftstorage.proto import storage_pb2 as pb
 
+from tests.support.engine_commands import allocate, change, everything, feed, in_fragments, p64
 from tests.support.engines import MemoryEngine, StoreEngine
-from tests.unit.node.engine.commands import allocate, change, everything, feed, in_fragments, p64
 
 A, B, C = b"A" * 16, b"B" * 16, b"C" * 16
 

@@ -6,8 +6,8 @@ from raftstorage.node.engine.schema import seal
 from raftstorage.node.engine.types import EngineError
 from raftstorage.proto import storage_pb2 as pb
 
+from tests.support.engine_commands import change, feed, p64
 from tests.unit.node.engine.blob_commands import DATA, blob_keys, commit, upload, with_blob
-from tests.unit.node.engine.commands import change, feed, p64
 
 PACK_ID = b"P" * 16
 

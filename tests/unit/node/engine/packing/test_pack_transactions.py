@@ -7,8 +7,8 @@ from collections import Counter
 
 from raftstorage.proto import storage_pb2 as pb
 
+from tests.support.engine_commands import allocate, everything, feed, in_fragments, p64
 from tests.support.engines import MemoryEngine, StoreEngine
-from tests.unit.node.engine.commands import allocate, everything, feed, in_fragments, p64
 
 OIDS = range(1, 7)
 

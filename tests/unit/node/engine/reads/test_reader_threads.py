@@ -11,8 +11,8 @@ from pathlib import Path
 import pytest
 from raftstorage.proto import storage_pb2 as pb
 
+from tests.support.engine_commands import allocate, change, feed, in_fragments, p64, run
 from tests.support.engines import RocksEngine, StoreEngine
-from tests.unit.node.engine.commands import allocate, change, feed, in_fragments, p64, run
 
 OIDS = range(1, 9)
 

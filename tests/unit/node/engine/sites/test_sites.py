@@ -13,9 +13,9 @@ from raftstorage.proto import LINEAGE_LEVEL, SITES_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.site_role import SiteRole
 
+from tests.support.engine_commands import change, everything, feed, in_fragments, p64
 from tests.support.engines import MemoryEngine, RocksEngine, StoreEngine
 from tests.support.memory_store import MemoryStore
-from tests.unit.node.engine.commands import change, everything, feed, in_fragments, p64
 from tests.unit.node.engine.site_commands import (
     FOLLOWING,
     TAKEOVER,

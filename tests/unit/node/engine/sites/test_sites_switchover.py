@@ -11,8 +11,8 @@ from raftstorage.node.raft.types import Entry, EntryKind
 from raftstorage.proto import LINEAGE_LEVEL, SOURCE_SWITCH_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 
+from tests.support.engine_commands import feed, p64
 from tests.support.engines import MemoryEngine, StoreEngine
-from tests.unit.node.engine.commands import feed, p64
 from tests.unit.node.engine.site_commands import (
     TAKEOVER,
     follow,

@@ -10,11 +10,11 @@ from raftstorage.node.raft.types import Entry, EntryKind
 from raftstorage.proto import BLOB_CHUNK_BYTES
 from raftstorage.proto import storage_pb2 as pb
 
+from tests.support.engine_commands import feed, p64
 from tests.support.engines import RocksEngine
 from tests.unit.node.engine.blob_commands import DATA, UP, chunk, commit, with_blob
 from tests.unit.node.engine.blob_model import crc
 from tests.unit.node.engine.catalog_commands import LEVEL
-from tests.unit.node.engine.commands import feed, p64
 
 FILE = b"F" * 16
 

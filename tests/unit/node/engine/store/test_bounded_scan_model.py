@@ -15,8 +15,8 @@ from raftstorage.node.engine.store.slots import SlotStore
 from raftstorage.node.service.reads.handlers import current_records
 from raftstorage.proto import storage_pb2 as pb
 
+from tests.support.engine_commands import finish, p64
 from tests.support.engine_writer import EngineWriter
-from tests.unit.node.engine.commands import finish, p64
 
 pytestmark = pytest.mark.parametrize(
     "seed", [*range(4), *(pytest.param(seed, marks=pytest.mark.thorough) for seed in range(4, 40))]

@@ -29,9 +29,9 @@ from raftstorage.node.engine.types import EngineError, OperationInterrupted
 from raftstorage.proto import BLOB_CHUNK_BYTES
 from raftstorage.proto import storage_pb2 as pb
 
+from tests.support.engine_commands import feed, in_fragments, p64
 from tests.support.engines import RocksEngine
 from tests.support.memory_store import MemoryStore
-from tests.unit.node.engine.commands import feed, in_fragments, p64
 
 KIB, MIB, GIB = 1 << 10, 1 << 20, 1 << 30
 PACK = b"P" * 16

@@ -23,11 +23,11 @@ from raftstorage.node.engine.types import Z64, Checkpoint, EngineError, EngineWr
 from raftstorage.node.raft.types import Entry, EntryKind
 from raftstorage.proto import storage_pb2 as pb
 
+from tests.support.engine_commands import allocate, change, crash_log, entry, everything, feed, in_fragments, p64
 from tests.support.engines import MemoryEngine, RocksEngine, StoreEngine
 from tests.support.fragments import split_into_fragments
 from tests.support.memory_store import MemoryStore
 from tests.unit.node.engine.catalog_commands import LEVEL
-from tests.unit.node.engine.commands import allocate, change, crash_log, entry, everything, feed, in_fragments, p64
 
 ROOT = Path(__file__).parents[5]
 
@@ -243,7 +243,7 @@ from tests.support.engines import RocksEngine
 import os, sys, threading
 from pathlib import Path
 from raftstorage.node.raft.types import Entry, EntryKind
-from tests.unit.node.engine.commands import crash_log, entry
+from tests.support.engine_commands import crash_log, entry
 engine = RocksEngine(Path(sys.argv[1]))
 flushed = threading.Semaphore(0)
 def keep_flushing():

@@ -8,8 +8,8 @@ import pytest
 from raftstorage.node.engine.store.rocksdb import RocksStore
 from raftstorage.node.engine.store.rocksdb_cursor import MAX_ITERATOR_STEPS
 
+from tests.support.engine_commands import p64
 from tests.support.memory_store import MemoryStore
-from tests.unit.node.engine.commands import p64
 
 #: The number of revisions of each object.
 REVISIONS = (1, 1, 100, 1, 0, MAX_ITERATOR_STEPS - 1, MAX_ITERATOR_STEPS, MAX_ITERATOR_STEPS + 1, 100, 100, 2)

@@ -10,8 +10,8 @@ from raftstorage.node.engine.schema import FORMAT, STATE_KEY, seal
 from raftstorage.node.engine.store import rocksdb
 from raftstorage.node.engine.types import EngineError
 
+from tests.support.engine_commands import change, feed, in_fragments
 from tests.support.engines import RocksEngine
-from tests.unit.node.engine.commands import change, feed, in_fragments
 
 
 def test_files_are_readable_by_the_previous_release(tmp_path: Path) -> None:

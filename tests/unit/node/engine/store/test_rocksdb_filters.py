@@ -17,8 +17,8 @@ from raftstorage.node.engine.store import rocksdb, rocksdb_cursor
 from raftstorage.node.engine.store.kv import Change
 from raftstorage.node.engine.store.rocksdb import RocksStore
 
+from tests.support.engine_commands import p64
 from tests.support.memory_store import MemoryStore
-from tests.unit.node.engine.commands import p64
 
 OBJECTS, TIDS = 600, 12
 Open = Callable[[bool], RocksStore]

@@ -19,7 +19,7 @@ from typing import Any
 import grpc
 import raftstorage
 
-from tests.e2e.charts import ROOT
+from tests.support.helm.charts import ROOT
 
 #: The environment variables that ops/image/Containerfile sets.
 IMAGE = {

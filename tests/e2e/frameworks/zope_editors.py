@@ -8,7 +8,7 @@ import threading
 from collections.abc import Callable, Sequence
 from functools import partial
 
-from tests.e2e.zope_site import ANSWER_SECONDS, Browser, Zope
+from tests.support.zope_site import ANSWER_SECONDS, Browser, Zope
 
 #: The page that all editors change. They do so rarely, because Zope retries a conflicting request only three
 #: times.

@@ -17,7 +17,7 @@ from raftstorage.node.raft.outbox import Outbox
 from raftstorage.node.raft.quorum import committed_index
 from raftstorage.node.raft.types import Entry, HardState, Message, MessageType, Role, SnapshotBase
 
-from tests.unit.node.raft.memory_log import MemoryLog
+from tests.support.memory_log import MemoryLog
 
 Mutant = Callable[[], AbstractContextManager[object]]
 

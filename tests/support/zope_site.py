@@ -160,7 +160,7 @@ class Zope:
         ini.write_text(made)
         includes = self.home / "etc" / "package-includes"
         includes.mkdir()
-        from tests.e2e import zope_pictures, zope_templates
+        from tests.support import zope_pictures, zope_templates
 
         (includes / "pictures-configure.zcml").write_text(zope_pictures.ZCML)
         (includes / "templates-configure.zcml").write_text(zope_templates.ZCML)

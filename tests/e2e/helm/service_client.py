@@ -1,6 +1,6 @@
 """A client program for `test_helm_namespaces.py` that knows only the names of the chart's services.
 
-    python -m tests.e2e.service_client WRITE READ
+    python -m tests.e2e.helm.service_client WRITE READ
 
 It commits through WRITE. For each number on standard input, it waits for that many commits, and prints the longest
 gap in seconds between commits since the previous number. The number 0 stops the commits. At the end of the input,

@@ -16,13 +16,13 @@ from typing import Any
 
 import grpc
 
-from tests.e2e.charts import Manifests, environment, stateful_set, task_environment
-from tests.e2e.containers import Machine
-from tests.e2e.membership import SECONDS, eventually
-from tests.e2e.nemesis.network import Namespaces
-from tests.e2e.nodes import serving
-from tests.e2e.pods import NAME, REPLICA, Pods, command, task_pod
 from tests.support.dns_server import names
+from tests.support.helm.charts import Manifests, environment, stateful_set, task_environment
+from tests.support.helm.containers import Machine
+from tests.support.helm.pods import NAME, REPLICA, Pods, command, task_pod
+from tests.support.membership import SECONDS, eventually
+from tests.support.network import Namespaces
+from tests.support.node_process import serving
 
 
 @dataclass

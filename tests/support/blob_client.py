@@ -1,6 +1,6 @@
 """A client process that writes and reads one large blob, and measures its own memory use.
 
-    python -m tests.e2e.blob_client ADDRESSES DIRECTORY MEGABYTES
+    python -m tests.support.blob_client ADDRESSES DIRECTORY MEGABYTES
 
 It writes the blob with one storage, and reads it with another storage whose blob directory is empty. It prints one
 line of JSON. `write` and `read` each contain `growth` (peak additional memory in bytes) and `seconds`. `same` is

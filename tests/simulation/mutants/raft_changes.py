@@ -17,7 +17,7 @@ from raftstorage.node.raft.outbox import Outbox
 from raftstorage.node.raft.quorum import committed_index
 from raftstorage.node.raft.types import Entry, Role, SnapshotBase
 
-from tests.unit.node.raft.mutants import Mutant
+from tests.simulation.mutants.raft import Mutant
 
 
 def together(*patches: AbstractContextManager[object]) -> AbstractContextManager[object]:

@@ -7,7 +7,7 @@ from pathlib import Path
 
 from celery import Celery
 
-from tests.e2e import payments
+from tests.e2e.frameworks import payments
 
 _folder = os.environ["CELERY_FOLDER"]
 app = Celery("payments", broker="filesystem://", backend=f"file://{_folder}")

@@ -15,7 +15,7 @@ import yaml
 
 from tests.support.downloads import download_tool
 
-ROOT = Path(__file__).parents[2]
+ROOT = Path(__file__).parents[3]
 CHART = ROOT / "helm" / "raftstorage"
 
 #: The C implementation is ten times as fast, but PyYAML can be installed without it.

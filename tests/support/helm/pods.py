@@ -17,7 +17,8 @@ from raftstorage.ops.certificates.authority import Authority
 from raftstorage.ops.local import free_ports
 from raftstorage.proto.auth import roles_from_uris
 
-from tests.e2e.charts import (
+from tests.support.commands import ForkedProcess, install_forking_command
+from tests.support.helm.charts import (
     Manifests,
     environment,
     mounted,
@@ -27,8 +28,7 @@ from tests.e2e.charts import (
     task_environment,
     template,
 )
-from tests.e2e.membership import SECONDS, eventually
-from tests.support.commands import ForkedProcess, install_forking_command
+from tests.support.membership import SECONDS, eventually
 
 NAME = "demo-raftstorage"
 MAX_VOTERS = 7

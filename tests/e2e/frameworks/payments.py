@@ -2,7 +2,7 @@
 
 A WSGI server can import it. Run as a program, it starts a worker pool and makes one payment per input line:
 
-    python -m tests.e2e.payments fork|spawn|forkserver|celery
+    python -m tests.e2e.frameworks.payments fork|spawn|forkserver|celery
 
 The parent process opens and closes the database before the workers start. Each worker then opens it again.
 """
@@ -68,9 +68,17 @@ def celery() -> Iterator[Callable[[], str]]:
     """Yield a function that makes a payment in one of Celery's prefork workers."""
     with tempfile.TemporaryDirectory() as directory:
         os.environ["CELERY_FOLDER"] = directory
-        from tests.e2e import payments_celery
+        from tests.e2e.frameworks import payments_celery
 
-        command = [sys.executable, "-m", "celery", "-A", "tests.e2e.payments_celery", "worker", "--concurrency=2"]
+        command = [
+            sys.executable,
+            "-m",
+            "celery",
+            "-A",
+            "tests.e2e.frameworks.payments_celery",
+            "worker",
+            "--concurrency=2",
+        ]
         with Path(directory, "log").open("wb") as log:
             worker = subprocess.Popen([*command, "--pool=prefork"], stdout=log, stderr=log)
         try:
