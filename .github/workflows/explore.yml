@@ -63,5 +63,5 @@ jobs:
           "$CONDA/bin/conda" create -q -y -p "$PWD/.cache/seaweedfs" --override-channels -c conda-forge 'seaweedfs>=4.18'
       - name: Recover deleted content
         run: |
-          .venv/bin/python -m tests.e2e.plone.recovery .cache/plone "$RUNNER_TEMP/recovery" \
+          .venv/bin/python -m tests.campaigns.plone.recovery .cache/plone "$RUNNER_TEMP/recovery" \
             --seed "$((GITHUB_RUN_NUMBER * 1000))" --seeds 30

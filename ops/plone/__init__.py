@@ -6,5 +6,5 @@ Plone is not a dependency, so no other package may import these modules. A recov
 2. `leftovers` removes what cannot be copied from that snapshot, in memory only.
 3. `recovery` copies the rest into the live site, and `access` decides and reports who may see it.
 
-`python -m tests.e2e.plone.recovery` tests this package on a real site.
+`python -m tests.campaigns.plone.recovery` tests this package on a real site.
 """

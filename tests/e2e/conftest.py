@@ -24,7 +24,7 @@ from tests.support.commits import commit
 from tests.support.helm.charts import pinned_helm
 
 if TYPE_CHECKING:
-    from tests.e2e.nemesis.clients import Workload
+    from tests.campaigns.nemesis.clients import Workload
 
 #: Timeout for a single request to a node.
 RESPONSE_TIMEOUT_SECONDS = 30.0
@@ -137,7 +137,7 @@ def notes_of() -> Callable[[Any], list[str]]:
 @pytest.fixture
 def start_writers(rng: random.Random) -> Callable[..., Workload]:
     """Return a factory of background writers: `with start_writers(count, addresses, pause=seconds) as writers`."""
-    from tests.e2e.nemesis.clients import Workload
+    from tests.campaigns.nemesis.clients import Workload
 
     def start(count: int, addresses: str, pause: float = 0.001) -> Workload:
         return Workload(addresses, count, rng, pause=pause, patient=True)
@@ -148,11 +148,11 @@ def start_writers(rng: random.Random) -> Callable[..., Workload]:
 @pytest.fixture
 def fork_nemesis_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
     """Fork the nodes of a NemesisCluster. They then lack the library that injects faults into syncs."""
-    from tests.e2e.nemesis.cluster import NemesisCluster
+    from tests.campaigns.nemesis.cluster import NemesisCluster
 
     def launch(cluster: NemesisCluster, i: int) -> ForkedProcess:
         arguments = [cluster.network.name(i), *cluster.command(i)[3:]]
-        return ForkedProcess("tests.e2e.nemesis.in_namespace", arguments, cluster.log_path(i))
+        return ForkedProcess("tests.campaigns.nemesis.in_namespace", arguments, cluster.log_path(i))
 
     monkeypatch.setattr(NemesisCluster, "launch", launch)
     monkeypatch.setattr(NemesisCluster, "syncs", lambda *_: pytest.fail("a forked node has no sync faults"))

@@ -14,9 +14,9 @@ import ZODB
 from persistent.mapping import PersistentMapping
 from ZODB.blob import Blob
 
-from tests.e2e.systemd import procedures
-from tests.e2e.systemd.local import SFTP_SERVER, LocalMachines, ZodbSite
-from tests.e2e.systemd.manual import OPERATIONS, PRODUCTION, read_blocks
+from tests.campaigns.systemd import procedures
+from tests.campaigns.systemd.local import SFTP_SERVER, LocalMachines, ZodbSite
+from tests.campaigns.systemd.manual import OPERATIONS, PRODUCTION, read_blocks
 from tests.support.commands import install_forking_command
 
 if TYPE_CHECKING:
@@ -48,7 +48,7 @@ def sh(commands: str, directory: Path) -> str:
 
 @pytest.fixture
 def machines(tmp_path: Path) -> Iterator[LocalMachines]:
-    """Machines with mocks of ssh and systemd. `python -m tests.e2e.systemd` runs the procedures on real ones."""
+    """Machines with mocks of ssh and systemd. `tests.campaigns.systemd` runs the procedures on real ones."""
     if not SFTP_SERVER.exists():
         pytest.skip("OpenSSH's sftp-server is not installed")
     with LocalMachines(tmp_path) as machines:

@@ -19,7 +19,7 @@ from raftstorage.client.storage.errors import BlobDirectoryFull
 from ZODB.blob import Blob
 from ZODB.FileStorage import FileStorage
 
-from tests.e2e.nemesis.disk import SmallDisk
+from tests.campaigns.nemesis.disk import SmallDisk
 from tests.support import sample_database as databases
 from tests.support.command_helpers import raftstorage
 from tests.support.network import NetworkError

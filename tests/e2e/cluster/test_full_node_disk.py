@@ -15,7 +15,7 @@ from raftstorage.client import StorageFull
 from raftstorage.ops.admin.verify import verify
 from ZODB.blob import Blob
 
-from tests.e2e.nemesis.disk import SmallDisk
+from tests.campaigns.nemesis.disk import SmallDisk
 from tests.support.membership import transfer_leadership
 from tests.support.network import NetworkError
 

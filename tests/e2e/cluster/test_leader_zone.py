@@ -1,8 +1,8 @@
-"""One run of `tests.e2e.leader_zone`, with the production time limits but without its targets for speed."""
+"""One run of `tests.campaigns.leader_zone`, with the production time limits but without its targets for speed."""
 
 import pytest
 
-from tests.e2e.leader_zone import measure_return
+from tests.campaigns.leader_zone import measure_return
 
 TIMEOUT_SECONDS = 150
 

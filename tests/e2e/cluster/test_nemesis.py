@@ -1,7 +1,7 @@
 """Short nemesis runs against real nodes in network namespaces.
 
-For long runs, use `python -m tests.e2e.nemesis --minutes 60` or `--partitions 500`. Tests that this machine cannot
-run are skipped.
+For long runs, use `python -m tests.campaigns.nemesis --minutes 60` or `--partitions 500`. Tests that this machine
+cannot run are skipped.
 """
 
 from __future__ import annotations
@@ -20,10 +20,10 @@ import pytest
 from raftstorage.proto import storage_pb2 as pb
 from ZODB.utils import maxtid, z64
 
-from tests.e2e.nemesis import disk
-from tests.e2e.nemesis.cluster import NemesisCluster
-from tests.e2e.nemesis.faults import EXIT_DAMAGED, EXIT_FATAL, TIMEOUT_SECONDS, Fault, database_is_refused
-from tests.e2e.nemesis.nemesis import Plan, run, start_run
+from tests.campaigns.nemesis import disk
+from tests.campaigns.nemesis.cluster import NemesisCluster
+from tests.campaigns.nemesis.faults import EXIT_DAMAGED, EXIT_FATAL, TIMEOUT_SECONDS, Fault, database_is_refused
+from tests.campaigns.nemesis.nemesis import Plan, run, start_run
 from tests.simulation.checks import ConsistencyError, check_all
 from tests.simulation.history import Commit, Read
 from tests.support import network
@@ -264,7 +264,7 @@ def test_partition_campaign(seed: int) -> None:
     command = [
         sys.executable,
         "-m",
-        "tests.e2e.nemesis",
+        "tests.campaigns.nemesis",
         "--partitions",
         "3",
         "--longest",

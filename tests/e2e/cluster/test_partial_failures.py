@@ -7,10 +7,10 @@ from copy import deepcopy
 
 import pytest
 
-from tests.e2e.hosts import history
-from tests.e2e.hosts.lab import Lab, Layout
-from tests.e2e.hosts.network import find_skip_reason
-from tests.e2e.hosts.scenarios import SCENARIOS
+from tests.campaigns.hosts import history
+from tests.campaigns.hosts.lab import Lab, Layout
+from tests.campaigns.hosts.network import find_skip_reason
+from tests.campaigns.hosts.scenarios import SCENARIOS
 
 
 def test_writes_resume_after_partial_failures(tmp_path):

@@ -1,4 +1,4 @@
-"""A short run of `python -m tests.e2e.transfers`."""
+"""A short run of `python -m tests.campaigns.transfers`."""
 
 from __future__ import annotations
 
@@ -8,8 +8,8 @@ from pathlib import Path
 
 from raftstorage.ops.local import LocalCluster
 
-from tests.e2e.transfers.bank import run_bank
-from tests.e2e.transfers.teller import LEASE_MS
+from tests.campaigns.transfers.bank import run_bank
+from tests.campaigns.transfers.teller import LEASE_MS
 
 
 def test_killed_clients_and_leaders_tear_no_transfer(

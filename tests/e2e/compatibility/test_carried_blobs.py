@@ -19,7 +19,7 @@ from raftstorage.client.storage.commit import tpc
 from ZODB.blob import Blob
 from ZODB.FileStorage import FileStorage
 
-from tests.e2e.upgrades.processes import MixedCluster
+from tests.campaigns.upgrades.processes import MixedCluster
 from tests.support.membership import SECONDS, eventually, transfer_leadership, wait_until_settled
 from tests.support.released import Release, software
 

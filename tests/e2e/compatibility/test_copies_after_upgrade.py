@@ -14,7 +14,7 @@ from raftstorage.ops.connect.storages import ClusterConnections
 from raftstorage.ops.sites.replicator import Replicator
 from raftstorage.proto import EPOCHS_LEVEL
 
-from tests.e2e.upgrades.processes import MixedCluster
+from tests.campaigns.upgrades.processes import MixedCluster
 from tests.support.ledger import open_ledgers, read_entries, run, run_json
 from tests.support.released import Release, software
 

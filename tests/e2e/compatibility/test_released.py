@@ -21,7 +21,7 @@ from raftstorage.client.collections import Collection, auto, between, nocase, st
 from raftstorage.ops.local import LocalCluster
 from ZODB.blob import is_blob_record
 
-from tests.e2e.upgrades.campaign import Plan, run
+from tests.campaigns.upgrades.campaign import Plan, run
 from tests.support.commands import ForkedCluster
 from tests.support.membership import SECONDS, eventually, raftstorage, wait_until_settled
 from tests.support.released import DATA, OLDEST, PREVIOUS, Release, releases, software, unpack
@@ -218,7 +218,7 @@ def test_named_databases_with_a_blob_store_and_a_backup_stay_usable(release, tmp
 
 @SAMPLED_RELEASES
 def test_an_upgrade_node_by_node_under_load(release: str, tmp_path: Path) -> None:
-    """A short run of `tests.e2e.upgrades`, with few clients and no downgrade."""
+    """A short run of `tests.campaigns.upgrades`, with few clients and no downgrade."""
     old = software(release)
     report = run(Plan(old, Release("today"), clients=1, commits=5, back=False), tmp_path, print)
     print(report)

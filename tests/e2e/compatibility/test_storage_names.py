@@ -15,7 +15,7 @@ from raftstorage.client import ClientStorage, NoSuchDatabase
 from raftstorage.client.cluster.catalog import Catalog, CatalogRefused
 from raftstorage.proto import DATABASES_LEVEL
 
-from tests.e2e.upgrades.processes import MixedCluster
+from tests.campaigns.upgrades.processes import MixedCluster
 from tests.support.membership import SECONDS
 from tests.support.released import Release, software
 

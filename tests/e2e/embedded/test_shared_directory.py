@@ -1,10 +1,10 @@
-"""A short run of `shared_directory.py`."""
+"""A short run of `tests.campaigns.shared_directory`."""
 
 from __future__ import annotations
 
 from pathlib import Path
 
-from tests.e2e.shared_directory import Campaign
+from tests.campaigns.shared_directory import Campaign
 
 
 def test_no_transfer_is_lost_or_duplicated_when_the_owner_is_killed(tmp_path: Path) -> None:

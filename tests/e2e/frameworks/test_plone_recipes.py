@@ -21,7 +21,7 @@ from ZODB.tests.StorageTestBase import zodb_pickle
 from ZODB.utils import z64
 from Zope2.Startup.options import ZopeWSGIOptions
 
-from tests.e2e.plone.image import ENTRY_POINT
+from tests.campaigns.plone.image import ENTRY_POINT
 
 ROOT = Path(__file__).parents[3]
 FILTER = "egg:raftstorage#reservations"

@@ -15,7 +15,7 @@ import time
 
 from raftstorage.ops.drills.checker import longest_gap
 
-from tests.e2e.nemesis.clients import Workload
+from tests.campaigns.nemesis.clients import Workload
 
 
 def main(write: str, read: str) -> None:

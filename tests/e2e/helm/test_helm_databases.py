@@ -1,4 +1,4 @@
-"""The chart's values for named databases and the blob store. `python -m tests.kubernetes` runs these pods."""
+"""The chart's values for named databases and the blob store. `tests.campaigns.kubernetes` runs these pods."""
 
 from __future__ import annotations
 

@@ -17,9 +17,9 @@ from raftstorage.ops.drills.kubernetes_api import KubeApi
 from raftstorage.ops.output.errors import CommandError
 from raftstorage.proto import SOFTWARE_VERSION
 
+from tests.campaigns.kubernetes import manual
 from tests.e2e.helm.api_server import ApiServer, Object
 from tests.e2e.helm.value_matrix import MATRIX
-from tests.kubernetes import manual
 from tests.support.helm.charts import CHART, Manifests, notes, one, parse, pods_of, run, template
 
 NAME = "demo-raftstorage"

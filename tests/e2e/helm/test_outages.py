@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.e2e.outages import run
+from tests.campaigns.outages import run
 
 
 @pytest.mark.timeout(600)

@@ -1,4 +1,4 @@
-"""Persistent client caches across reconnects. `tests/e2e/nemesis` also tests them under faults."""
+"""Persistent client caches across reconnects. `tests/campaigns/nemesis` also tests them under faults."""
 
 from __future__ import annotations
 
@@ -14,8 +14,8 @@ from ZODB.Connection import TransactionMetaData
 from ZODB.POSException import POSKeyError
 from ZODB.utils import z64
 
-from tests.e2e.nemesis import clients
-from tests.e2e.nemesis.clients import Workload
+from tests.campaigns.nemesis import clients
+from tests.campaigns.nemesis.clients import Workload
 from tests.simulation.checks import ConsistencyError
 
 if TYPE_CHECKING:

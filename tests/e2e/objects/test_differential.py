@@ -1,9 +1,9 @@
-"""A short run of the differential test. `python -m tests.e2e.objects.differential` runs it for an hour."""
+"""A short run of the differential test. `python -m tests.campaigns.differential` runs it for an hour."""
 
 import pytest
 from raftstorage.ops.local import LocalCluster
 
-from tests.e2e.objects.differential.__main__ import run
+from tests.campaigns.differential.__main__ import run
 
 
 @pytest.mark.thorough

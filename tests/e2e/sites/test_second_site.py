@@ -26,8 +26,8 @@ from raftstorage.proto.tids import next_tid
 from ZODB.FileStorage import FileStorage
 from ZODB.POSException import POSKeyError, ReadConflictError, ReadOnlyError, UndoError
 
+from tests.campaigns.upgrades.processes import MixedCluster
 from tests.e2e.sites.helpers import BackgroundWorker, TwoSiteWriter, following, promote
-from tests.e2e.upgrades.processes import MixedCluster
 from tests.support.command_helpers import read_until
 from tests.support.commands import COMMAND, ForkedProcess, run_command
 from tests.support.node_process import admin_status

@@ -1,5 +1,6 @@
-"""Checks that the container image's build inputs are consistent. `python -m tests.kubernetes` builds and runs
-it.
+"""Checks that the container image's build inputs are consistent.
+
+`tests.campaigns.kubernetes` builds and runs it.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Runs the command of the one-host stack as a local process. `tests.e2e.swarm` runs the stack on Docker."""
+"""Runs the command of the one-host stack as a local process. `tests.campaigns.swarm` runs the stack on Docker."""
 
 from __future__ import annotations
 

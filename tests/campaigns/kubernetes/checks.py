@@ -1,0 +1,60 @@
+"""The checks by name, and the order in which they run. Each takes the release `objects`, and can run alone."""
+
+from __future__ import annotations
+
+from tests.campaigns.kubernetes import (
+    alerts,
+    features,
+    machines,
+    operations,
+    outside,
+    plone,
+    recovery,
+    replacement,
+    rollouts,
+)
+
+#: These checks run first and alone, because they change the whole cluster, measure waits or need both cores.
+EXCLUSIVE = {
+    "connect": operations.check_connect,
+    "dns-cache": operations.check_dns_cache,
+    "plone": plone.check_plone,
+    "replace-release": replacement.check_replacement,
+    "machines": machines.check_machines,
+    "shared-machine": machines.check_shared_machine,
+    "rollouts": rollouts.check_rollouts,
+}
+#: The lanes then run concurrently. Only the first lane changes `objects`; the others install other releases.
+LANES = (
+    {
+        "scale": operations.check_scale,
+        "read-replicas": operations.check_read_replicas,
+        "replace-volume": operations.check_replace_volume,
+        "drill": operations.check_drill,
+        "backup": recovery.check_backup,
+        "quorum-loss": recovery.check_quorum_loss,
+        "resize": operations.check_resize,  # last, because there are no 40Gi volumes for new claims
+    },
+    {
+        "second-site": recovery.check_second_site,
+        "databases": features.check_databases,
+        "blob-store": features.check_blob_store,
+        "backup-volume": recovery.check_backup_volume,
+        "reinstall": operations.check_reinstall,
+    },
+    {
+        "restore": recovery.check_restore,
+        "upgrade": features.check_upgrade,
+        "outside": outside.check_outside,
+        "certificate": operations.check_certificate,
+        "strategies": rollouts.check_strategies,
+    },
+    {"alerts": alerts.check_alerts},
+)
+CHECKS = EXCLUSIVE | LANES[0] | LANES[1] | LANES[2] | LANES[3]
+#: The checks that need the Plone image.
+WITH_PLONE = {"plone", "replace-release", "machines"}
+#: The checks that need the image of the previous release.
+WITH_PREVIOUS = {"upgrade", "rollouts"}
+#: The checks that need the S3 server.
+WITH_OBJECT_STORE = {"backup", "databases", "blob-store", "restore", "upgrade", "rollouts", "alerts", *WITH_PLONE}

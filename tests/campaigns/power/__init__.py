@@ -1,0 +1,1 @@
+"""Power cuts on real file systems: `python -m tests.campaigns.power`."""

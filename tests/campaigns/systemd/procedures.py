@@ -1,0 +1,171 @@
+"""The procedures that run in containers and in CI. Each types a section of the manual, and checks its effect."""
+
+from __future__ import annotations
+
+import re
+import time
+
+from tests.campaigns.systemd.machines import Machines, require
+from tests.campaigns.systemd.manual import MOVING, OPERATIONS, PLONE, PRODUCTION, QUORUM_LOSS, read_blocks
+from tests.campaigns.systemd.site import Site
+
+UPKEEP_JOBS = ("backup", "pack", "prune", "verify", "backup-try")
+
+
+def require_three_voters(machines: Machines) -> str:
+    """Check that the machines form one cluster, and return its id."""
+    status = machines.read_status()
+    roles = sorted(each.get("role", "") for each in status["nodes"])
+    require(roles == ["follower", "follower", "leader"], f"the cluster is incomplete: {status}")
+    return status["nodes"][0]["cluster_id"]
+
+
+def choose_backup(machines: Machines, options: str) -> str:
+    return options if machines.store_variables else options.replace("s3://backups", "/mnt/raftstorage")
+
+
+def set_option(machines: Machines, name: str, value: str) -> None:
+    path = machines.directory / "node.toml"
+    path.write_text(re.sub(rf"(?m)^{name} = .*\n", "", path.read_text()) + f"{name} = {value}\n")
+
+
+def read_variables() -> str:
+    (variables,) = read_blocks(PLONE, "Select the storage")
+    return variables
+
+
+def run_on_zeo_server(site: Site, commands: str) -> None:
+    """Type commands in the shell that the guide has prepared."""
+    install, old, _ = read_blocks(MOVING, "Prepare")
+    site.run(f"{install.splitlines()[-1]}\n{old}{commands}")
+
+
+def deploy(machines: Machines, *, with_upkeep: bool) -> None:
+    """Configure and start the cluster on installed machines."""
+    (options,) = read_blocks(PRODUCTION, "Configure the cluster", "toml")
+    share, certificates = read_blocks(PRODUCTION, "Configure the cluster")
+    definitions, start = read_blocks(PRODUCTION, "Start the cluster")
+    options = options if with_upkeep else "".join(options.splitlines(keepends=True)[:-4])
+    machines.save("node.toml", choose_backup(machines, options) + machines.timing_options)
+    if machines.store_variables:
+        machines.save("store.env", "".join(f"{name}={text}\n" for name, text in machines.store_variables.items()))
+    else:
+        machines.run(share)
+    machines.run(certificates)
+    machines.save("admin.sh", definitions)
+    machines.run(start)
+    require_three_voters(machines)
+
+
+def create_database(site: Site) -> None:
+    """Create the site's database and certificate."""
+    site.machines.run_as_admin("".join(read_blocks(PLONE, "Create the database")))
+
+
+def rehearse_move(site: Site) -> None:
+    """Rehearse the move."""
+    create, imports, variables, delete_cache, drop = read_blocks(MOVING, "Rehearse the move")
+    site.machines.run_as_admin(create)
+    run_on_zeo_server(site, imports)
+    site.start(variables)
+    site.check()
+    site.put("rehearsed", b"This upload must not reach the real site.")
+    site.stop()
+    site.run(delete_cache)
+    site.machines.run_as_admin(f"echo rehearsal | {drop}")
+
+
+def move_in(site: Site) -> None:
+    """Move the site in."""
+    first, last, verify = read_blocks(MOVING, "Move in")
+    with site.editing():
+        run_on_zeo_server(site, first)
+    site.stop_old()
+    run_on_zeo_server(site, last + verify)
+    site.start(read_variables())
+    site.check()
+
+
+def turn_on_upkeep(site: Site) -> None:
+    """Turn on the backup and packs, and rehearse a restore."""
+    machines = site.machines
+    (options,), (commands,) = (read_blocks(PLONE, "Back up and pack", each) for each in ("toml", "sh"))
+    machines.save("node.toml", (machines.directory / "node.toml").read_text() + choose_backup(machines, options))
+    with site.editing():
+        output = machines.run_as_admin(commands)
+    require(output.endswith("['Application']"), f"the restored database has no site: {output[-1000:]}")
+
+
+def replace_machine(site: Site) -> None:
+    """Lose the leader's machine. Install another, which must continue the backup when it leads."""
+    machines = site.machines
+    (commands,) = read_blocks(OPERATIONS, "Replace a lost machine")
+    (number,) = (each["node_id"] for each in machines.read_status()["nodes"] if each["role"] == "leader")
+    with site.editing():
+        machines.replace_nodes(number)
+        machines.run_as_admin(commands.replace(" 3", f" {number}"))
+    require_three_voters(machines)
+    newest = max(each["node_id"] for each in machines.read_status()["nodes"])
+    machines.run_as_admin(f"raftstorage transfer-leader --to {newest} --cluster $nodes")
+    wait_for_jobs(machines, time.time(), "backup")
+
+
+def recover(site: Site) -> None:
+    """Lose two machines, and recover from the third while the site keeps running."""
+    machines = site.machines
+    *steps, adoption = read_blocks(QUORUM_LOSS, "Recover with systemd")
+    machines.replace_nodes(2, 3)
+    machines.run_as_admin("".join(steps))
+    machines.run_as_admin(f"echo yes | {adoption}")
+    with site.editing():
+        require_three_voters(machines)
+
+
+def restore(site: Site) -> None:
+    """Restore the whole cluster, directly after its last commit."""
+    machines = site.machines
+    save, restore_first, start, delete_cache = read_blocks(OPERATIONS, "Restore the cluster")
+    old = require_three_voters(machines)
+    site.upload()
+    site.stop()
+    for commands in (save, restore_first, start):
+        machines.run_as_admin(commands)
+    require(require_three_voters(machines) != old, "the old database is still running")
+    site.run(delete_cache)
+    site.start(read_variables())
+    site.check()
+
+
+def pack(site: Site) -> None:
+    """Delete an upload, and move the daily jobs to the present. The upload must be gone after they have run."""
+    machines = site.machines
+    name = next(iter(site.uploads))
+    deleted = site.uploads.pop(name)
+    site.put(name, None)
+    require(deleted in export_blobs(machines), "the deleted upload is gone before the pack")
+    started = time.time()
+    set_option(machines, "upkeep-time", time.strftime('"%H:%M"', time.gmtime(started + 60)))
+    set_option(machines, "pack-days", '"1s"')
+    machines.run_as_admin(*read_blocks(OPERATIONS, "Change an option"))
+    # A job can become due while the rolling restart has stopped a node. Its retry must succeed.
+    wait_for_jobs(machines, started, *UPKEEP_JOBS, max_failures=1)
+    blobs = export_blobs(machines)
+    require(deleted not in blobs, "the pack has kept the deleted upload")
+    require(blobs.issuperset(site.uploads.values()), "the pack has removed an upload")
+    site.check()
+
+
+def wait_for_jobs(machines: Machines, since: float, *names: str, max_failures: int = 0) -> None:
+    def have_succeeded() -> bool:
+        jobs = {each["name"]: each for each in machines.read_status()["jobs"]}
+        require(all(each["failures"] <= max_failures for each in jobs.values()), f"a job has failed: {jobs}")
+        return all((jobs[name]["last_success"] or 0) > since for name in names)
+
+    machines.wait_for(have_succeeded, f"the jobs {names}")
+
+
+def export_blobs(machines: Machines) -> set[bytes]:
+    """Return all revisions of all blobs that the site's database still stores."""
+    export = "raftstorage export export/Data.fs --blob-dir export/blobs --cluster $nodes/shop"
+    machines.run_as_admin(f"rm -rf export; mkdir export; {export}")
+    return {path.read_bytes() for path in (machines.directory / "export/blobs").rglob("*.blob")}

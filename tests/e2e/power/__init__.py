@@ -1,1 +1,0 @@
-"""Power cuts on real file systems: `python -m tests.e2e.power`."""
