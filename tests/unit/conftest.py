@@ -411,7 +411,7 @@ class FakeCluster:
 
 
 @pytest.fixture
-def cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeCluster]:
+def mock_cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeCluster]:
     # A fake cluster's feature level never rises, so each wait for a higher level would time out.
     monkeypatch.setattr("raftstorage.client.cluster.cluster.FEATURE_LEVEL_TIMEOUT_SECONDS", 0.01)
     fake = FakeCluster()
@@ -427,14 +427,16 @@ def registry() -> CollectorRegistry:
 
 @pytest.fixture
 def storage(
-    cluster: FakeCluster, registry: CollectorRegistry, wait_for: Callable[..., Any]
+    mock_cluster: FakeCluster, registry: CollectorRegistry, wait_for: Callable[..., Any]
 ) -> Iterator[ClientStorage]:
     """A storage that is connected to all replicas, so that its first requests go to the actual leader."""
     client = ClientStorage(
-        cluster.addresses, wait_timeout=5.0, commit_timeout=5.0, cache_size=0, registry=registry, name="test"
+        mock_cluster.addresses, wait_timeout=5.0, commit_timeout=5.0, cache_size=0, registry=registry, name="test"
     )
     book = client.cluster._replicas.table
-    wait_for(lambda: len(book.connected()) == len(cluster.nodes), "all replicas to be connected", interval=0.002)
+    wait_for(
+        lambda: len(book.connected()) == len(mock_cluster.nodes), "all replicas to be connected", interval=0.002
+    )
     yield client
     client.close()
 

@@ -35,7 +35,7 @@ def opened(tmp_path: Path, remote: FakeDownloader) -> Iterator[Callable[..., Blo
 
 
 @pytest.fixture
-def cluster() -> Iterator[BlobCluster]:
+def mock_cluster() -> Iterator[BlobCluster]:
     fake = BlobCluster()
     yield fake
     fake.stop()
@@ -53,12 +53,12 @@ def source(tmp_path: Path) -> Path:
 
 
 @pytest.fixture
-def open_client(cluster: BlobCluster) -> Iterator[Callable[..., ClientStorage]]:
+def open_client(mock_cluster: BlobCluster) -> Iterator[Callable[..., ClientStorage]]:
     opened = []
 
     def open_(path: Path | None, **options: Any) -> ClientStorage:
         defaults = {"wait_timeout": 5.0, "commit_timeout": 5.0, "registry": CollectorRegistry(), "blob_dir": path}
-        opened.append(ClientStorage(cluster.addresses, **defaults | options))
+        opened.append(ClientStorage(mock_cluster.addresses, **defaults | options))
         return opened[-1]
 
     yield open_

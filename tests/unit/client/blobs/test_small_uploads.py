@@ -31,8 +31,8 @@ def commit_blobs(cluster, storage, source, sizes):
     assert [cluster.blobs[p64(number), tid] for number in range(1, len(sizes) + 1)] == contents
 
 
-def test_the_leader_receives_all_small_blobs_before_it_responds(cluster, storage, source, monkeypatch):
-    answer, held = cluster.answer, []
+def test_the_leader_receives_all_small_blobs_before_it_responds(mock_cluster, storage, source, monkeypatch):
+    answer, held = mock_cluster.answer, []
 
     def hold_responses(node, kind, request):
         event = answer(node, kind, request)
@@ -46,12 +46,12 @@ def test_the_leader_receives_all_small_blobs_before_it_responds(cluster, storage
                 node.publish(each)
         return None
 
-    monkeypatch.setattr(cluster, "answer", hold_responses)
-    commit_blobs(cluster, storage, source, [50_000] * 10)
+    monkeypatch.setattr(mock_cluster, "answer", hold_responses)
+    commit_blobs(mock_cluster, storage, source, [50_000] * 10)
 
 
 @pytest.mark.parametrize(("size", "expected"), [(1, 5), (CHUNK // 2, 4), (CHUNK, 2)])
-def test_the_uploads_in_flight_are_limited(cluster, storage, source, monkeypatch, size, expected):
+def test_the_uploads_in_flight_are_limited(mock_cluster, storage, source, monkeypatch, size, expected):
     in_flight, counts = set(), []
 
     class CountedUpload(remote.SmallUpload):
@@ -66,35 +66,39 @@ def test_the_uploads_in_flight_are_limited(cluster, storage, source, monkeypatch
 
     monkeypatch.setattr(remote, "SmallUpload", CountedUpload)
     monkeypatch.setattr(remote, "MAX_SMALL_UPLOADS", 5)
-    commit_blobs(cluster, storage, source, [size] * 8)
+    commit_blobs(mock_cluster, storage, source, [size] * 8)
     assert max(counts) == expected and not in_flight
 
 
 @pytest.mark.parametrize("fault", ["none", "lose_request", "lose_response_to", "failover", "busy"])
-def test_blobs_of_mixed_sizes_reach_their_objects(cluster, storage, source, fault):
+def test_blobs_of_mixed_sizes_reach_their_objects(mock_cluster, storage, source, fault):
     if fault == "failover":
-        cluster.on_chunk = lambda _: setattr(cluster, "leader", 2)
+        mock_cluster.on_chunk = lambda _: setattr(mock_cluster, "leader", 2)
     elif fault == "busy":
-        cluster.fail_next["blob_chunk"] = [pb.BUSY] * 3
+        mock_cluster.fail_next["blob_chunk"] = [pb.BUSY] * 3
     elif fault != "none":
-        run_in_loop(lambda: setattr(cluster.nodes[1], fault, "blob_chunk"))
-    commit_blobs(cluster, storage, source, [9, 0, 50_000, CHUNK + 1, 9, CHUNK, 3 * CHUNK, 1])
+        run_in_loop(lambda: setattr(mock_cluster.nodes[1], fault, "blob_chunk"))
+    commit_blobs(mock_cluster, storage, source, [9, 0, 50_000, CHUNK + 1, 9, CHUNK, 3 * CHUNK, 1])
 
 
-def test_a_refused_blob_discards_all_uploads_after_they_have_ended(cluster, storage, source, home, monkeypatch):
+def test_a_refused_blob_discards_all_uploads_after_they_have_ended(
+    mock_cluster, storage, source, home, monkeypatch
+):
     discarded = {}
     monkeypatch.setattr(
-        remote, "discard_uploads", lambda _, ids: discarded.update({each: each in cluster.uploads for each in ids})
+        remote,
+        "discard_uploads",
+        lambda _, ids: discarded.update({each: each in mock_cluster.uploads for each in ids}),
     )
-    cluster.fail_next["blob_chunk"] = [pb.TOO_LARGE]
+    mock_cluster.fail_next["blob_chunk"] = [pb.TOO_LARGE]
     with pytest.raises(RecordTooLarge):
-        commit_blobs(cluster, storage, source, [1000] * 6)
+        commit_blobs(mock_cluster, storage, source, [1000] * 6)
     assert sorted(discarded.values()) == [False] + [True] * 5
     assert stray_files(home) == []
 
 
-def test_small_files_of_a_shared_directory_are_synced(cluster, open_client, source, home, monkeypatch):
+def test_small_files_of_a_shared_directory_are_synced(mock_cluster, open_client, source, home, monkeypatch):
     sizes = []
     monkeypatch.setattr(remote, "sync", lambda descriptor: sizes.append(os.fstat(descriptor).st_size))
-    commit_blobs(cluster, open_client(home, shared_blob_dir=True), source, [1, 2, 3])
+    commit_blobs(mock_cluster, open_client(home, shared_blob_dir=True), source, [1, 2, 3])
     assert sizes == [1, 2, 3]

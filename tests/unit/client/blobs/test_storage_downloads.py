@@ -47,19 +47,19 @@ def queried_nodes(cluster: BlobCluster) -> list[int]:
 
 
 def test_a_download_resumes_on_another_replica_when_one_fails(
-    cluster: BlobCluster, storage: ClientStorage, tid: bytes
+    mock_cluster: BlobCluster, storage: ClientStorage, tid: bytes
 ) -> None:
     requested = []
 
     def lose(node: Node, offset: int) -> None:
         requested.append((node.node_id, offset))
         if offset == 20 * CHUNK:
-            cluster.on_piece = lambda node, offset: requested.append((node.node_id, offset))
+            mock_cluster.on_piece = lambda node, offset: requested.append((node.node_id, offset))
             node.silent = True
             for queue in node.sessions:
                 queue.put_nowait(None)
 
-    cluster.on_piece = lose
+    mock_cluster.on_piece = lose
     assert read_blob(storage, tid) == LARGE
     first = requested[0][0]
     others = [offset for node, offset in requested if node != first]
@@ -68,17 +68,17 @@ def test_a_download_resumes_on_another_replica_when_one_fails(
 
 
 def test_a_replica_that_sends_corrupt_data_is_skipped(
-    cluster: BlobCluster, storage: ClientStorage, tid: bytes, home: Path
+    mock_cluster: BlobCluster, storage: ClientStorage, tid: bytes, home: Path
 ) -> None:
     def flip(piece: pb.BlobData) -> None:
         piece.data = bytes([piece.data[0] ^ 1]) + piece.data[1:]
 
-    cluster.damage = {2: flip, 3: flip}
+    mock_cluster.damage = {2: flip, 3: flip}
     for replica in storage.cluster._replicas.table.connected():
         replica.weight = 0 if replica.node_id == 1 else 100  # the intact replica is tried last
     assert read_blob(storage, tid) == LARGE
-    assert sorted(queried_nodes(cluster)) == [1, 2, 3]
-    cluster.damage[1] = flip
+    assert sorted(queried_nodes(mock_cluster)) == [1, 2, 3]
+    mock_cluster.damage[1] = flip
     remove_cached_file(storage, tid)
     with pytest.raises(BlobDamaged, match=OID.hex()):
         storage.loadBlob(OID, tid)
@@ -87,17 +87,17 @@ def test_a_replica_that_sends_corrupt_data_is_skipped(
 
 
 def test_a_replica_that_sends_truncated_data_is_skipped(
-    cluster: BlobCluster, storage: ClientStorage, tid: bytes
+    mock_cluster: BlobCluster, storage: ClientStorage, tid: bytes
 ) -> None:
     def cut(piece: pb.BlobData) -> None:
         piece.data = piece.data[:-1]
 
-    cluster.damage = {2: cut, 3: cut}
+    mock_cluster.damage = {2: cut, 3: cut}
     assert read_blob(storage, tid) == LARGE
 
 
-def test_a_lagging_replica_is_skipped(cluster: BlobCluster, storage: ClientStorage, tid: bytes) -> None:
-    cluster.nodes[2].lagging = cluster.nodes[3].lagging = True
+def test_a_lagging_replica_is_skipped(mock_cluster: BlobCluster, storage: ClientStorage, tid: bytes) -> None:
+    mock_cluster.nodes[2].lagging = mock_cluster.nodes[3].lagging = True
     assert read_blob(storage, tid) == LARGE
 
 
@@ -125,7 +125,7 @@ def test_a_full_local_disk_raises_blob_directory_full(
 
 
 def test_a_download_fails_when_the_storage_is_closed(
-    cluster: BlobCluster, storage: ClientStorage, tid: bytes, home: Path
+    mock_cluster: BlobCluster, storage: ClientStorage, tid: bytes, home: Path
 ) -> None:
     requested = threading.Event()
 
@@ -133,7 +133,7 @@ def test_a_download_fails_when_the_storage_is_closed(
         node.silent = True
         requested.set()
 
-    cluster.on_piece = hold
+    mock_cluster.on_piece = hold
     errors = []
 
     def load() -> None:
@@ -152,7 +152,7 @@ def test_a_download_fails_when_the_storage_is_closed(
 
 
 def test_a_slow_disk_does_not_cause_unbounded_buffering(
-    cluster: BlobCluster, storage: ClientStorage, tid: bytes, monkeypatch: pytest.MonkeyPatch
+    mock_cluster: BlobCluster, storage: ClientStorage, tid: bytes, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     peak = 0
     real = os.pwrite

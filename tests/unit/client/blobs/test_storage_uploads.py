@@ -40,13 +40,13 @@ from tests.unit.conftest import Node
 
 @pytest.mark.parametrize("size", [0, 1, CHUNK - 1, CHUNK, CHUNK + 1, len(LARGE)])
 def test_a_blob_is_stored_and_loaded(
-    cluster: BlobCluster, storage: ClientStorage, source: Path, home: Path, size: int
+    mock_cluster: BlobCluster, storage: ClientStorage, source: Path, home: Path, size: int
 ) -> None:
     tid = commit(storage, source, LARGE[:size], OID)
     assert not source.exists()
-    assert read_blob(storage, tid) == cluster.blobs[OID, tid] == LARGE[:size]
+    assert read_blob(storage, tid) == mock_cluster.blobs[OID, tid] == LARGE[:size]
     # the committed file stayed in the cache
-    assert sum(node.served["load_blob"] for node in cluster.nodes.values()) == 0
+    assert sum(node.served["load_blob"] for node in mock_cluster.nodes.values()) == 0
     remove_cached_file(storage, tid)
     assert read_blob(storage, tid) == LARGE[:size]
     assert stray_files(home) == []
@@ -55,18 +55,18 @@ def test_a_blob_is_stored_and_loaded(
 
 
 def test_a_blob_is_uploaded_during_the_vote_and_not_during_the_finish(
-    cluster: BlobCluster, storage: ClientStorage, source: Path
+    mock_cluster: BlobCluster, storage: ClientStorage, source: Path
 ) -> None:
     transaction = begin(storage, source, LARGE, OID)
     storage.tpc_vote(transaction)
-    served = cluster.nodes[1].served["blob_chunk"]
+    served = mock_cluster.nodes[1].served["blob_chunk"]
     assert served > len(LARGE) // CHUNK
     storage.tpc_finish(transaction)
-    assert cluster.nodes[1].served["blob_chunk"] == served
+    assert mock_cluster.nodes[1].served["blob_chunk"] == served
 
 
 def test_the_blob_file_exists_before_the_finish_callback_runs(
-    storage: ClientStorage, source: Path, cluster: BlobCluster
+    storage: ClientStorage, source: Path, mock_cluster: BlobCluster
 ) -> None:
     seen = []
 
@@ -79,7 +79,9 @@ def test_the_blob_file_exists_before_the_finish_callback_runs(
     assert seen == [b"early"]
 
 
-def test_an_abort_leaves_no_files(storage: ClientStorage, source: Path, home: Path, cluster: BlobCluster) -> None:
+def test_an_abort_leaves_no_files(
+    storage: ClientStorage, source: Path, home: Path, mock_cluster: BlobCluster
+) -> None:
     transaction = begin(storage, source, b"never", OID)
     assert stray_files(home) != []
     storage.tpc_abort(transaction)
@@ -88,11 +90,11 @@ def test_an_abort_leaves_no_files(storage: ClientStorage, source: Path, home: Pa
     storage.tpc_vote(transaction)
     storage.tpc_abort(transaction)
     assert stray_files(home) == []
-    assert cluster.blobs == {}
+    assert mock_cluster.blobs == {}
 
 
 def test_storing_an_object_again_replaces_its_blob(
-    storage: ClientStorage, source: Path, home: Path, cluster: BlobCluster
+    storage: ClientStorage, source: Path, home: Path, mock_cluster: BlobCluster
 ) -> None:
     transaction = begin(storage, source, b"first", OID)
     source.write_bytes(b"second")
@@ -104,7 +106,7 @@ def test_storing_an_object_again_replaces_its_blob(
     begun.store(p64(2), z64, b"no blob any more")
     storage.tpc_vote(transaction)
     tid = storage.tpc_finish(transaction)
-    assert cluster.blobs == {(OID, tid): b"second"}
+    assert mock_cluster.blobs == {(OID, tid): b"second"}
     assert stray_files(home) == []
 
 
@@ -121,49 +123,51 @@ def test_another_client_loads_the_blob(
 
 
 def test_an_upload_resumes_after_a_failover(
-    cluster: BlobCluster, storage: ClientStorage, source: Path, home: Path
+    mock_cluster: BlobCluster, storage: ClientStorage, source: Path, home: Path
 ) -> None:
     def move(offset: int) -> None:
         if offset == 10 * CHUNK:
-            cluster.on_chunk = lambda offset: None
-            cluster.lead(2)
+            mock_cluster.on_chunk = lambda offset: None
+            mock_cluster.lead(2)
 
-    cluster.on_chunk = move
+    mock_cluster.on_chunk = move
     tid = commit(storage, source, LARGE, OID)
-    assert cluster.blobs[OID, tid] == LARGE
-    taken = [r.blob_chunk.offset for r in cluster.nodes[2].seen if r.blob_chunk.data]
+    assert mock_cluster.blobs[OID, tid] == LARGE
+    taken = [r.blob_chunk.offset for r in mock_cluster.nodes[2].seen if r.blob_chunk.data]
     assert min(taken) == 11 * CHUNK  # chunks that the first leader received were not sent again
 
 
-def test_an_upload_survives_a_broken_stream(cluster: BlobCluster, storage: ClientStorage, source: Path) -> None:
+def test_an_upload_survives_a_broken_stream(
+    mock_cluster: BlobCluster, storage: ClientStorage, source: Path
+) -> None:
     def break_it(offset: int) -> None:
         if offset == 5 * CHUNK:
-            cluster.on_chunk = lambda offset: None
-            for queue in cluster.nodes[1].sessions:
+            mock_cluster.on_chunk = lambda offset: None
+            for queue in mock_cluster.nodes[1].sessions:
                 queue.put_nowait(None)
 
-    cluster.on_chunk = break_it
-    assert cluster.blobs[OID, commit(storage, source, LARGE, OID)] == LARGE
+    mock_cluster.on_chunk = break_it
+    assert mock_cluster.blobs[OID, commit(storage, source, LARGE, OID)] == LARGE
 
 
 def test_a_full_cluster_raises_and_the_staged_file_is_removed(
-    cluster: BlobCluster, open_client: Callable[..., ClientStorage], home: Path, source: Path
+    mock_cluster: BlobCluster, open_client: Callable[..., ClientStorage], home: Path, source: Path
 ) -> None:
     storage = open_client(home)
     # Unlike `wait_timeout`, this timeout starts at the first refusal.
     storage.cluster.context = storage.cluster.context._replace(disk_full_timeout=0.5)
-    cluster.fail_next["blob_chunk"] = [pb.STORAGE_FULL] * 10_000
+    mock_cluster.fail_next["blob_chunk"] = [pb.STORAGE_FULL] * 10_000
     with pytest.raises(StorageFull):
         commit(storage, source, LARGE, OID)
     assert stray_files(home) == []
 
 
 def test_an_upload_without_a_leader_raises_client_disconnected(
-    cluster: BlobCluster, open_client: Callable[..., ClientStorage], home: Path, source: Path
+    mock_cluster: BlobCluster, open_client: Callable[..., ClientStorage], home: Path, source: Path
 ) -> None:
     storage = open_client(home)
     storage.cluster.wait_timeout = 0.5
-    cluster.lead(9)
+    mock_cluster.lead(9)
     with pytest.raises(ClientDisconnected):
         commit(storage, source, LARGE, OID)
     assert stray_files(home) == []
@@ -171,32 +175,34 @@ def test_an_upload_without_a_leader_raises_client_disconnected(
 
 @pytest.mark.parametrize("when", ["vote", "commit"])
 def test_an_expired_upload_is_repeated(
-    cluster: BlobCluster, storage: ClientStorage, source: Path, monkeypatch: pytest.MonkeyPatch, when: str
+    mock_cluster: BlobCluster, storage: ClientStorage, source: Path, monkeypatch: pytest.MonkeyPatch, when: str
 ) -> None:
     kinds = []
-    real = cluster.answer
+    real = mock_cluster.answer
 
     def respond(node: Node, kind: str, request: pb.Request) -> pb.Event | None:
         if kind == when and kind not in kinds:
-            cluster.expire()
+            mock_cluster.expire()
         kinds.append(kind)
         return real(node, kind, request)
 
-    monkeypatch.setattr(cluster, "answer", respond)
+    monkeypatch.setattr(mock_cluster, "answer", respond)
     transaction = begin(storage, source, b"twice", OID)
     storage.tpc_vote(transaction)
     if when == "commit":
-        cluster.votes.clear()  # the leader lost the vote too, so the finish becomes a one-phase commit
+        mock_cluster.votes.clear()  # the leader lost the vote too, so the finish becomes a one-phase commit
     tid = storage.tpc_finish(transaction)
-    assert cluster.blobs[OID, tid] == b"twice"
+    assert mock_cluster.blobs[OID, tid] == b"twice"
     assert kinds.count("blob_chunk") == 2
     assert read_blob(storage, tid) == b"twice"
 
 
 def test_an_upload_that_keeps_expiring_raises_upload_expired(
-    cluster: BlobCluster, storage: ClientStorage, source: Path, home: Path, monkeypatch: pytest.MonkeyPatch
+    mock_cluster: BlobCluster, storage: ClientStorage, source: Path, home: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(cluster, "_missing", lambda transaction: pb.Event(failure=pb.Failure(reason=pb.NO_UPLOAD)))
+    monkeypatch.setattr(
+        mock_cluster, "_missing", lambda transaction: pb.Event(failure=pb.Failure(reason=pb.NO_UPLOAD))
+    )
     with pytest.raises(UploadExpired) as caught:
         commit(storage, source, b"never", OID)
     assert isinstance(caught.value, E.StorageTransactionError)
@@ -204,17 +210,17 @@ def test_an_upload_that_keeps_expiring_raises_upload_expired(
 
 
 def test_an_unknown_commit_outcome_can_be_queried(
-    cluster: BlobCluster, open_client: Callable[..., ClientStorage], home: Path, source: Path
+    mock_cluster: BlobCluster, open_client: Callable[..., ClientStorage], home: Path, source: Path
 ) -> None:
     storage = open_client(home, commit_timeout=0.5)
     transaction = begin(storage, source, b"perhaps", OID)
     storage.tpc_vote(transaction)
-    for node in cluster.nodes.values():
+    for node in mock_cluster.nodes.values():
         node.silent = True
     with pytest.raises(CommitOutcomeUnknown) as caught:
         storage.tpc_finish(transaction)
     assert stray_files(home) == []
-    for node in cluster.nodes.values():
+    for node in mock_cluster.nodes.values():
         node.silent = False
     storage.cluster.commit_timeout = 60.0
     tid = storage.commit_outcome(caught.value)
@@ -222,7 +228,7 @@ def test_an_unknown_commit_outcome_can_be_queried(
 
 
 def test_a_conflict_on_a_blob_is_not_resolved(
-    cluster: BlobCluster, storage: ClientStorage, source: Path, home: Path
+    mock_cluster: BlobCluster, storage: ClientStorage, source: Path, home: Path
 ) -> None:
     tid = commit(storage, source, b"one", OID)
     commit(storage, source, b"two", OID, tid)
@@ -233,20 +239,20 @@ def test_a_conflict_on_a_blob_is_not_resolved(
 
 
 def test_a_blob_without_a_base_revision_is_kept_and_can_be_uploaded_again(
-    cluster: BlobCluster, storage: ClientStorage, source: Path, home: Path
+    mock_cluster: BlobCluster, storage: ClientStorage, source: Path, home: Path
 ) -> None:
     """The object's earlier revisions are in the base of a DemoStorage, not in this storage."""
     transaction = begin(storage, source, b"changed", OID, p64(7))
     storage.tpc_vote(transaction)
-    run_in_loop(cluster.expire)
+    run_in_loop(mock_cluster.expire)
     tid = storage.tpc_finish(transaction)
-    assert read_blob(storage, tid) == cluster.blobs[OID, tid] == b"changed"
-    assert sum(node.served["load_blob"] for node in cluster.nodes.values()) == 0
+    assert read_blob(storage, tid) == mock_cluster.blobs[OID, tid] == b"changed"
+    assert sum(node.served["load_blob"] for node in mock_cluster.nodes.values()) == 0
     assert stray_files(home) == []
 
 
 def test_a_file_truncated_during_upload_raises(
-    cluster: BlobCluster, storage: ClientStorage, source: Path, home: Path
+    mock_cluster: BlobCluster, storage: ClientStorage, source: Path, home: Path
 ) -> None:
     transaction = begin(storage, source, LARGE, OID)
     (taken,) = stray_files(home)
@@ -254,7 +260,7 @@ def test_a_file_truncated_during_upload_raises(
     def cut(offset: int) -> None:
         os.truncate(home / taken, CHUNK)
 
-    cluster.on_chunk = cut
+    mock_cluster.on_chunk = cut
     with pytest.raises(OSError, match="shrank to less than"):
         storage.tpc_vote(transaction)
     storage.tpc_abort(transaction)
@@ -305,14 +311,14 @@ def test_a_storage_without_a_blob_dir_does_not_support_blobs(
 
 
 def test_blobs_are_rejected_if_the_feature_level_is_too_low(
-    cluster: BlobCluster,
+    mock_cluster: BlobCluster,
     open_client: Callable[..., ClientStorage],
     home: Path,
     source: Path,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
     monkeypatch.setattr("raftstorage.client.cluster.cluster.FEATURE_LEVEL_TIMEOUT_SECONDS", 0.1)
-    cluster.level = 1
+    mock_cluster.level = 1
     storage = open_client(home)
     with pytest.raises(E.Unsupported, match="too old to support blobs"):
         commit(storage, source, b"too early", OID)
@@ -320,15 +326,15 @@ def test_blobs_are_rejected_if_the_feature_level_is_too_low(
 
 
 def test_a_blob_commit_waits_for_the_feature_level_to_rise(
-    cluster: BlobCluster, open_client: Callable[..., ClientStorage], home: Path, source: Path
+    mock_cluster: BlobCluster, open_client: Callable[..., ClientStorage], home: Path, source: Path
 ) -> None:
-    cluster.level = 1
+    mock_cluster.level = 1
     storage = open_client(home)
 
     def rise() -> None:
-        message = cluster.leader_message()
+        message = mock_cluster.leader_message()
         message.level = 2
-        for node in cluster.nodes.values():
+        for node in mock_cluster.nodes.values():
             node.publish(pb.Event(leader=message))
 
     timer = threading.Timer(0.1, lambda: run_in_loop(rise))
@@ -359,7 +365,7 @@ def test_store_blob_rejects_another_transaction_or_a_version(storage: ClientStor
     assert source.exists()
 
 
-def test_a_refused_record_discards_its_file_and_keeps_the_earlier_blob(storage, source, home, cluster):
+def test_a_refused_record_discards_its_file_and_keeps_the_earlier_blob(storage, source, home, mock_cluster):
     transaction = begin(storage, source, b"first", OID)
     staged, too_large = stray_files(home), bytes(storage.cluster.limits.max_record_bytes + 1)
     source.write_bytes(b"second")
@@ -368,4 +374,4 @@ def test_a_refused_record_discards_its_file_and_keeps_the_earlier_blob(storage, 
     assert stray_files(home) == staged
     storage.tpc_vote(transaction)
     tid = storage.tpc_finish(transaction)
-    assert cluster.blobs == {(OID, tid): b"first"}
+    assert mock_cluster.blobs == {(OID, tid): b"first"}

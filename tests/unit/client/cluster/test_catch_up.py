@@ -25,24 +25,24 @@ def patient(monkeypatch):
 
 
 @pytest.fixture
-def start_batching(cluster: FakeCluster, wait_for):
+def start_batching(mock_cluster: FakeCluster, wait_for):
     """Return a function that makes all nodes notify a storage, and hold invalidations back until it catches up."""
-    respond = cluster._read_barrier
+    respond = mock_cluster._read_barrier
 
     def read_barrier(node: Node, call: pb.ReadBarrier) -> pb.Event:
         if not call.local:
             return respond(node, call)
         node.release_held()
-        return pb.Event(read_point=pb.ReadPoint(last_tid=cluster.last))
+        return pb.Event(read_point=pb.ReadPoint(last_tid=mock_cluster.last))
 
     def notify() -> None:
-        for node in cluster.nodes.values():
+        for node in mock_cluster.nodes.values():
             node.publish(pb.Event(invalidations=pb.Invalidations(gathers=True)))
             node.held = []
 
     def start(storage: ClientStorage) -> None:
         replicas = storage.cluster._replicas
-        wait_for(lambda: len(replicas.table.connected()) == len(cluster.nodes), "all connections")
+        wait_for(lambda: len(replicas.table.connected()) == len(mock_cluster.nodes), "all connections")
         run_in_loop(notify)
         wait_for(
             lambda: all(each.is_batching for each in replicas.connections.values()),
@@ -50,7 +50,7 @@ def start_batching(cluster: FakeCluster, wait_for):
         )
         run_in_loop(lambda: None)
 
-    cluster._read_barrier = read_barrier
+    mock_cluster._read_barrier = read_barrier
     return start
 
 
@@ -59,32 +59,32 @@ def catch_ups(cluster: FakeCluster) -> list[int]:
     return [i for i, node in cluster.nodes.items() for request in node.seen if request.read_barrier.local]
 
 
-def test_a_notified_client_catches_up_once_with_the_leader(cluster, storage, start_batching):
+def test_a_notified_client_catches_up_once_with_the_leader(mock_cluster, storage, start_batching):
     for count in (1, 2):
         start_batching(storage)
-        tid = cluster.commit_elsewhere(X)
+        tid = mock_cluster.commit_elsewhere(X)
         with ThreadPoolExecutor(4) as pool:
             assert set(pool.map(lambda _: storage.lastTransaction(), range(4))) == {tid}
         assert storage.lastTransaction() == tid
-        assert catch_ups(cluster) == [1] * count
-        for node in cluster.nodes.values():
+        assert catch_ups(mock_cluster) == [1] * count
+        for node in mock_cluster.nodes.values():
             run_in_loop(node.release_held)
 
 
-def test_catching_up_needs_no_leader(cluster, storage, start_batching, wait_for):
+def test_catching_up_needs_no_leader(mock_cluster, storage, start_batching, wait_for):
     start_batching(storage)
-    tid = cluster.commit_elsewhere(X)
-    cluster.stop(1)
+    tid = mock_cluster.commit_elsewhere(X)
+    mock_cluster.stop(1)
     wait_for(lambda: storage.cluster.leader_address() is None, "the loss of the leader")
     assert storage.lastTransaction() == storage.lastTransaction() == tid
-    assert catch_ups(cluster) in ([2], [3])
+    assert catch_ups(mock_cluster) in ([2], [3])
 
 
-def test_only_the_first_transaction_waits_for_a_silent_node(cluster, storage, start_batching, monkeypatch):
+def test_only_the_first_transaction_waits_for_a_silent_node(mock_cluster, storage, start_batching, monkeypatch):
     known = storage.lastTransaction()
     start_batching(storage)
-    cluster.commit_elsewhere(X)
-    for node in cluster.nodes.values():
+    mock_cluster.commit_elsewhere(X)
+    for node in mock_cluster.nodes.values():
         node.silent = True
     monkeypatch.setattr(catch_up, "CATCH_UP_TIMEOUT_SECONDS", 0.01)
     assert storage.lastTransaction() == known
@@ -92,17 +92,17 @@ def test_only_the_first_transaction_waits_for_a_silent_node(cluster, storage, st
     assert storage.lastTransaction() == known
 
 
-def test_a_read_barrier_ends_the_batching(cluster, open_storage, start_batching):
-    storage = open_storage(cluster.addresses, consistency="linearizable")
+def test_a_read_barrier_ends_the_batching(mock_cluster, open_storage, start_batching):
+    storage = open_storage(mock_cluster.addresses, consistency="linearizable")
     start_batching(storage)
     storage.sync()
     storage.lastTransaction()
-    assert catch_ups(cluster) == []
+    assert catch_ups(mock_cluster) == []
 
 
-def test_a_linearizable_client_fails_a_load_but_not_the_end_of_a_transaction(cluster, open_storage):
-    tid = cluster.commit_elsewhere(X)
-    storage = open_storage(cluster.addresses, consistency="linearizable")
+def test_a_linearizable_client_fails_a_load_but_not_the_end_of_a_transaction(mock_cluster, open_storage):
+    tid = mock_cluster.commit_elsewhere(X)
+    storage = open_storage(mock_cluster.addresses, consistency="linearizable")
     with (
         mock.patch.object(storage.cluster, "fetch_delayed_invalidations", return_value=False),
         mock.patch.object(storage.cluster, "read_point", side_effect=cluster_module.ClientDisconnected("down")),
@@ -118,10 +118,10 @@ def commit_own(storage: ClientStorage) -> bytes:
 
 
 def test_a_transaction_that_begins_during_a_commit_catches_up_and_pauses_deferral(
-    cluster, storage, start_batching
+    mock_cluster, storage, start_batching
 ):
     commit_own(storage)
-    assert storage.lastTransaction() and catch_ups(cluster) == []
+    assert storage.lastTransaction() and catch_ups(mock_cluster) == []
     sending, resume, run = threading.Event(), threading.Event(), storage.cluster._run
 
     def delay_finish(name, *arguments):
@@ -133,11 +133,15 @@ def test_a_transaction_that_begins_during_a_commit_catches_up_and_pauses_deferra
     with mock.patch.object(storage.cluster, "_run", delay_finish), ThreadPoolExecutor(1) as pool:
         committing = pool.submit(commit_own, storage)
         assert sending.wait(30)
-        for node in cluster.nodes.values():
+        for node in mock_cluster.nodes.values():
             node.held = []
-        other = cluster.commit_elsewhere(tid_of(1 << 40))
+        other = mock_cluster.commit_elsewhere(tid_of(1 << 40))
         assert storage.lastTransaction() == other
         resume.set()
         assert committing.result(30) > other
     commit_own(storage)
-    assert [each.finish.defers for each in cluster.nodes[1].seen if each.HasField("finish")] == [True, True, False]
+    assert [each.finish.defers for each in mock_cluster.nodes[1].seen if each.HasField("finish")] == [
+        True,
+        True,
+        False,
+    ]

@@ -25,11 +25,11 @@ from tests.support.dns import V4, V6, FakeResolver
 
 
 def test_a_leader_that_cannot_be_reached_is_named_in_the_error_and_once_in_the_log(
-    cluster: Any, caplog: pytest.LogCaptureFixture, wait_for: Callable[..., Any]
+    mock_cluster: Any, caplog: pytest.LogCaptureFixture, wait_for: Callable[..., Any]
 ) -> None:
-    cluster.commit_elsewhere(bytes(8))
-    cluster.stop(1)
-    leader, follower = cluster.nodes[1].address, cluster.nodes[2].address
+    mock_cluster.commit_elsewhere(bytes(8))
+    mock_cluster.stop(1)
+    leader, follower = mock_cluster.nodes[1].address, mock_cluster.nodes[2].address
     storage = ClientStorage(follower)
     assert storage.load(bytes(8))[0] == b"elsewhere"
     storage.cluster.wait_timeout = 1
@@ -42,22 +42,26 @@ def test_a_leader_that_cannot_be_reached_is_named_in_the_error_and_once_in_the_l
     storage.tpc_abort(transaction)
     warned = [each.getMessage() for each in caplog.records if each.levelno >= logging.WARNING]
     assert len(warned) == 1 and re.match(rf"the leader at {leader} cannot be reached; .*refused", warned[0])
-    cluster.restart(1)
+    mock_cluster.restart(1)
     wait_for(lambda: storage.cluster.leader_address() == leader, "the leader to be reached")
     assert storage.cluster._replicas.table.replicas[leader].last_error == ""
     storage.close()
 
 
 def test_a_missing_leader_is_logged_once_per_outage(
-    cluster: Any, storage: Any, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch, wait_for: Any
+    mock_cluster: Any,
+    storage: Any,
+    caplog: pytest.LogCaptureFixture,
+    monkeypatch: pytest.MonkeyPatch,
+    wait_for: Any,
 ) -> None:
     monkeypatch.setattr("raftstorage.client.cluster.streams.replicas.NO_LEADER_WARNING_SECONDS", 0.0)
     monkeypatch.setattr("raftstorage.client.cluster.streams.replicas.CHECK_INTERVAL_SECONDS", 0.001)
     caplog.set_level(logging.INFO)
     for outage in (1, 2):
-        cluster.lead(0)
+        mock_cluster.lead(0)
         wait_for(lambda n=outage: caplog.text.count("nodes know of no leader") >= n, "the warning")
-        cluster.lead(1)
+        mock_cluster.lead(1)
         wait_for(lambda n=outage: caplog.text.count("has a leader again") >= n, "the recovery")
     assert caplog.text.count("nodes know of no leader") == 2
 
@@ -98,12 +102,12 @@ def test_error_names_the_nodes_that_were_needed() -> None:
 
 
 def test_connection_error_gives_a_reason_for_each_address(
-    cluster: Any, names: FakeResolver, wait_for: Callable[..., Any]
+    mock_cluster: Any, names: FakeResolver, wait_for: Callable[..., Any]
 ) -> None:
     names.known = {("nobody", V4): [], ("nobody", V6): []}
-    closed, other = cluster.nodes[1].address, cluster.nodes[2].address
-    cluster.stop(1)
-    cluster.nodes[2].protocol_range = (8, 9)
+    closed, other = mock_cluster.nodes[1].address, mock_cluster.nodes[2].address
+    mock_cluster.stop(1)
+    mock_cluster.nodes[2].protocol_range = (8, 9)
     with socket.create_server(("127.0.0.1", 0)) as mute:
         silent = f"127.0.0.1:{mute.getsockname()[1]}"
         causes = {
@@ -161,8 +165,8 @@ def test_opening_waits_for_a_node_and_briefly_for_the_other_site(monkeypatch, re
     assert times[-1] == ends_at
 
 
-def test_the_connected_replicas_are_named(cluster: Any, storage: Any, wait_for: Callable[..., Any]) -> None:
-    names = {f"node {number} at {node.address}" for number, node in cluster.nodes.items()}
+def test_the_connected_replicas_are_named(mock_cluster: Any, storage: Any, wait_for: Callable[..., Any]) -> None:
+    names = {f"node {number} at {node.address}" for number, node in mock_cluster.nodes.items()}
     wait_for(lambda: set(storage.cluster.describe_connected().split(" and ")) == names, "all connections")
-    cluster.stop()
+    mock_cluster.stop()
     wait_for(lambda: storage.cluster.describe_connected() == "the last replica", "the disconnection")

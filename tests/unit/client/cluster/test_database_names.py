@@ -44,19 +44,19 @@ def test_a_host_named_backup_is_not_a_backup_location() -> None:
     assert is_backup("backup:/mnt/shop") and not is_backup("backup:7441/shop")
 
 
-def test_a_node_that_ignores_the_name_gets_no_request(cluster: FakeCluster) -> None:
+def test_a_node_that_ignores_the_name_gets_no_request(mock_cluster: FakeCluster) -> None:
     """The fake nodes do not echo the name, like those of earlier releases."""
     with pytest.raises(NoSuchDatabase, match="a release without named databases"):
-        ClientStorage(cluster.addresses, storage="shop")
-    assert {kind for node in cluster.nodes.values() for kind in node.served} == {"hello"}
+        ClientStorage(mock_cluster.addresses, storage="shop")
+    assert {kind for node in mock_cluster.nodes.values() for kind in node.served} == {"hello"}
 
 
 @pytest.mark.parametrize(("name", "warnings"), [("main", 1), ("1", 0)])
 def test_a_name_that_earlier_releases_ignored_still_works_with_their_nodes(
-    cluster: FakeCluster, caplog: pytest.LogCaptureFixture, name: str, warnings: int
+    mock_cluster: FakeCluster, caplog: pytest.LogCaptureFixture, name: str, warnings: int
 ) -> None:
-    with closing(resolve_cluster(f"raftstorage://{cluster.addresses}?storage={name}")[0]()) as storage:
-        assert storage.is_connected() and storage.getName() == cluster.addresses
+    with closing(resolve_cluster(f"raftstorage://{mock_cluster.addresses}?storage={name}")[0]()) as storage:
+        assert storage.is_connected() and storage.getName() == mock_cluster.addresses
     assert sum("opens its default database" in text for text in caplog.messages) == warnings
 
 

@@ -105,17 +105,17 @@ def test_caches_are_dropped_at_each_step_through_a_packed_gap(feed, cache):
 
 
 @pytest.fixture
-def latest(cluster, open_storage, monkeypatch):
+def latest(mock_cluster, open_storage, monkeypatch):
     """A "latest" client that waits for the leader's response however long it takes, but rechecks often."""
     monkeypatch.setattr(latest_tid, "LATEST_TID_WAIT_SECONDS", 60.0)
     monkeypatch.setattr(cluster_module, "LATEST_TID_WAIT_SECONDS", 0.01)
-    return open_storage(cluster.addresses, consistency="latest")
+    return open_storage(mock_cluster.addresses, consistency="latest")
 
 
-def test_latest_waits_for_held_invalidations_while_the_leader_responds(cluster, latest, wait_for):
+def test_latest_waits_for_held_invalidations_while_the_leader_responds(mock_cluster, latest, wait_for):
     latest.cluster.invalidations.hold([X])  # as a commit of another thread that waits for a lock
-    cluster.commit_elsewhere(X)
-    tid = cluster.commit_elsewhere(Y)
+    mock_cluster.commit_elsewhere(X)
+    tid = mock_cluster.commit_elsewhere(Y)
     with mock.patch.object(
         latest.cluster._latest_tid_query, "fetch", wraps=latest.cluster._latest_tid_query.fetch
     ) as query:
@@ -126,10 +126,10 @@ def test_latest_waits_for_held_invalidations_while_the_leader_responds(cluster, 
         assert begin.result() == tid
 
 
-def test_latest_raises_if_the_invalidations_never_arrive(cluster, latest):
+def test_latest_raises_if_the_invalidations_never_arrive(mock_cluster, latest):
     latest.delivery_timeout = 0.05
     latest.cluster.invalidations.hold([X])
-    cluster.commit_elsewhere(X)
+    mock_cluster.commit_elsewhere(X)
     with pytest.raises(ClientDisconnected, match="timed out waiting for the invalidations"):
         latest.sync()
 

@@ -77,8 +77,10 @@ def test_gap_that_cannot_be_delivered_raises(feed: tuple[InvalidationQueue, list
 
 
 @pytest.mark.parametrize("wrap", [HexStorage, ZlibStorage])
-def test_gap_before_a_wrapper_has_a_database_is_harmless(cluster: FakeCluster, wrap: Callable[[Any], Any]) -> None:
-    storage = ClientStorage(cluster.addresses)
+def test_gap_before_a_wrapper_has_a_database_is_harmless(
+    mock_cluster: FakeCluster, wrap: Callable[[Any], Any]
+) -> None:
+    storage = ClientStorage(mock_cluster.addresses)
     try:
         wrapper, database = wrap(storage), RecordingDatabase()
         for _ in range(2):

@@ -17,9 +17,9 @@ OIDS = [tid_of(1000 + number) for number in range(4)]
 
 
 @pytest.fixture
-def storage(cluster: FakeCluster, open_storage: Callable[..., Any]) -> Any:
+def storage(mock_cluster: FakeCluster, open_storage: Callable[..., Any]) -> Any:
     """A storage with a record cache."""
-    return open_storage(cluster.addresses)
+    return open_storage(mock_cluster.addresses)
 
 
 class TimeLimit(BaseException):
@@ -53,26 +53,26 @@ def change(storage: Any, data: bytes, serial: bytes = b"\0" * 8) -> bytes:
 
 
 def test_commit_interrupted_during_cache_invalidation_leaves_no_stale_records(
-    storage: Any, cluster: FakeCluster
+    storage: Any, mock_cluster: FakeCluster
 ) -> None:
     old = change(storage, b"old")
     assert [storage.load(oid)[0] for oid in OIDS] == [b"old"] * 4
     interrupt_deliveries(storage, 1)
     with pytest.raises(TimeLimit):
         change(storage, b"new", old)
-    cluster.commit_elsewhere(tid_of(2000))
-    storage.cluster.invalidations.wait_for(cluster.last, 60.0)
+    mock_cluster.commit_elsewhere(tid_of(2000))
+    storage.cluster.invalidations.wait_for(mock_cluster.last, 60.0)
     assert [storage.load(oid)[0] for oid in OIDS] == [b"new"] * 4
 
 
 def test_interrupted_reader_recovers_in_the_next_transaction(
-    storage: Any, cluster: FakeCluster, wait_for: Callable[..., Any]
+    storage: Any, mock_cluster: FakeCluster, wait_for: Callable[..., Any]
 ) -> None:
     change(storage, b"old")
     feed = storage.cluster.invalidations
     with feed.lock:  # makes sure that this thread delivers the invalidation
         interrupt_deliveries(storage, 1)
-        tid = cluster.commit_elsewhere(*OIDS, data=b"new")
+        tid = mock_cluster.commit_elsewhere(*OIDS, data=b"new")
         wait_for(lambda: feed.accepted == tid, "the change")
         with pytest.raises(TimeLimit):
             storage.lastTransaction()
@@ -81,10 +81,10 @@ def test_interrupted_reader_recovers_in_the_next_transaction(
 
 
 def test_delivery_that_always_fails_raises_delivery_failed(
-    storage: Any, cluster: FakeCluster, wait_for: Callable[..., Any]
+    storage: Any, mock_cluster: FakeCluster, wait_for: Callable[..., Any]
 ) -> None:
     interrupt_deliveries(storage, MAX_DELIVERY_ATTEMPTS)
-    cluster.commit_elsewhere(*OIDS)
+    mock_cluster.commit_elsewhere(*OIDS)
     wait_for(lambda: storage.cluster.invalidations._error, "the last attempt to fail")
     with pytest.raises(DeliveryFailed, match="reopen the storage") as raised:
         storage.lastTransaction()
@@ -93,7 +93,7 @@ def test_delivery_that_always_fails_raises_delivery_failed(
 
 @pytest.mark.parametrize("where", ["hold", "finish", "release"])
 def test_commit_interrupted_anywhere_does_not_block_later_invalidations(
-    storage: Any, cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch, where: str
+    storage: Any, mock_cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch, where: str
 ) -> None:
     """If the commit's hold stayed in place, it would block all later invalidations and every commit would
     conflict.
@@ -109,8 +109,8 @@ def test_commit_interrupted_anywhere_does_not_block_later_invalidations(
 
     monkeypatch.setattr(InvalidationQueue, where, interrupted)
     with pytest.raises(TimeLimit):
-        change(storage, b"new", cluster.last)
-    tid = cluster.commit_elsewhere(*OIDS, data=b"newer")
+        change(storage, b"new", mock_cluster.last)
+    tid = mock_cluster.commit_elsewhere(*OIDS, data=b"newer")
     storage.cluster.invalidations.wait_for(tid, 60.0)
     assert [storage.load(oid)[0] for oid in OIDS] == [b"newer"] * 4
     change(storage, b"newest", tid)

@@ -83,10 +83,10 @@ def test_cache_drops_discarded_records_and_ignores_late_responses() -> None:
     assert list(cache) == []
 
 
-def test_transaction_begun_before_the_rollback_cannot_commit(cluster: FakeCluster) -> None:
+def test_transaction_begun_before_the_rollback_cannot_commit(mock_cluster: FakeCluster) -> None:
     """The transaction may have read discarded data."""
-    cluster.commit_elsewhere(OID)
-    storage = ClientStorage(cluster.addresses)
+    mock_cluster.commit_elsewhere(OID)
+    storage = ClientStorage(mock_cluster.addresses)
     try:
         storage.sync()
         run_in_loop(lambda: storage.cluster.invalidations.record_rollback(tid_of(1)))
@@ -101,9 +101,9 @@ def test_transaction_begun_before_the_rollback_cannot_commit(cluster: FakeCluste
         storage.close()
 
 
-def test_transaction_committing_during_the_rollback_fails(cluster: FakeCluster) -> None:
+def test_transaction_committing_during_the_rollback_fails(mock_cluster: FakeCluster) -> None:
     """Its changes are based on discarded data, even if the objects it writes are the same in both timelines."""
-    storage = ClientStorage(cluster.addresses)
+    storage = ClientStorage(mock_cluster.addresses)
     try:
         storage.sync()
         transaction = TransactionMetaData()
@@ -113,7 +113,7 @@ def test_transaction_committing_during_the_rollback_fails(cluster: FakeCluster) 
         with pytest.raises(ReadConflictError, match="rolled back"):
             storage.tpc_vote(transaction)
         storage.tpc_abort(transaction)
-        assert OID not in cluster.records
+        assert OID not in mock_cluster.records
     finally:
         storage.close()
 
@@ -310,8 +310,8 @@ def test_snapshots_after_the_common_tid_are_stale_even_after_another_rollback(fe
 
 
 @pytest.mark.parametrize("open_database", [ZODB.DB, open_ours])
-def test_an_old_snapshot_is_stale_although_its_tid_was_reused(cluster: FakeCluster, open_database) -> None:
-    with closing(open_database(storage := ClientStorage(cluster.addresses))) as db:
+def test_an_old_snapshot_is_stale_although_its_tid_was_reused(mock_cluster: FakeCluster, open_database) -> None:
+    with closing(open_database(storage := ClientStorage(mock_cluster.addresses))) as db:
         with pytest.raises(ReadConflictError, match="rolled back"), db.transaction() as connection:
             connection.root()["n"] = 1
             vars(storage._committer.thread_state).clear()  # as in a transaction without `begin`

@@ -48,18 +48,18 @@ def test_loop_thread_cannot_wait_for_itself() -> None:
 
 
 @pytest.mark.integration
-def test_threads_exit_with_the_last_storage_and_start_with_the_next(cluster: FakeCluster) -> None:
+def test_threads_exit_with_the_last_storage_and_start_with_the_next(mock_cluster: FakeCluster) -> None:
     done = subprocess.run(
-        [sys.executable, "-c", THREADS, cluster.addresses], capture_output=True, text=True, timeout=100
+        [sys.executable, "-c", THREADS, mock_cluster.addresses], capture_output=True, text=True, timeout=100
     )
     assert (done.returncode, done.stdout) == (0, 3 * "the storage is closed True\n"), done.stderr
 
 
 @pytest.mark.integration
 def test_an_embedded_database_commits_in_the_calling_thread_after_a_cluster_was_opened(
-    cluster: FakeCluster, open_storage, db_address: str, monkeypatch: pytest.MonkeyPatch
+    mock_cluster: FakeCluster, open_storage, db_address: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    remote, embedded = open_storage(cluster.addresses), open_storage(db_address)
+    remote, embedded = open_storage(mock_cluster.addresses), open_storage(db_address)
     threads, run_inline = set(), InlineEventLoop.run_inline
     monkeypatch.setattr(
         InlineEventLoop, "run_inline", lambda *call: (threads.add(threading.get_ident()), run_inline(*call))

@@ -185,10 +185,10 @@ except ThreadsReplaced as error:
 
 @pytest.mark.parametrize("loop", ["uvloop", "plain"])
 def test_gevent_greenlets_do_not_block_each_other_while_waiting_for_the_cluster(
-    cluster: FakeCluster, loop: str
+    mock_cluster: FakeCluster, loop: str
 ) -> None:
     done = subprocess.run(
-        [sys.executable, "-c", GEVENT, cluster.addresses, loop], capture_output=True, text=True, timeout=100
+        [sys.executable, "-c", GEVENT, mock_cluster.addresses, loop], capture_output=True, text=True, timeout=100
     )
     assert (done.returncode, done.stdout) == (0, 2 * "[5, 5, 5] True\n"), done.stderr
 

@@ -144,16 +144,16 @@ def test_multiprocess_mode_aggregates_processes(tmp_path: Path) -> None:
 
 
 def test_multiprocess_mode_publishes_an_outage_although_no_call_completes(
-    cluster: Any, open_storage: Any, wait_for: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    mock_cluster: Any, open_storage: Any, wait_for: Any, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The test reads the gauge's own value, because collecting the registry would update it."""
     monkeypatch.setenv("PROMETHEUS_MULTIPROC_DIR", str(tmp_path))
-    storage = open_storage(cluster.nodes[2].address, name="outage")
+    storage = open_storage(mock_cluster.nodes[2].address, name="outage")
     gauge = storage.cluster.metrics._families.publisher._gauges["leader_unreachable"].labels("outage")
-    leader = cluster.nodes[1]
-    cluster.call_loop([leader.stop()])
+    leader = mock_cluster.nodes[1]
+    mock_cluster.call_loop([leader.stop()])
     wait_for(lambda: gauge._value.get() == 1, "the outage")
-    cluster.call_loop([leader.start(int(leader.address.rpartition(":")[2]))])
+    mock_cluster.call_loop([leader.start(int(leader.address.rpartition(":")[2]))])
     wait_for(lambda: gauge._value.get() == 0, "the end of the outage")
 
 

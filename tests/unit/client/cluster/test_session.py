@@ -71,15 +71,15 @@ class Proxy:
 
 
 @pytest.fixture
-def proxy(cluster: Any) -> Iterator[Proxy]:
+def proxy(mock_cluster: Any) -> Iterator[Proxy]:
     """A proxy in front of the only node. Clients do not learn the node's real address."""
-    node = cluster.nodes[1]
+    node = mock_cluster.nodes[1]
     found = Proxy(int(node.address.rpartition(":")[2]))
-    cluster.call_loop([found.start()])
-    for each in cluster.nodes.values():
+    mock_cluster.call_loop([found.start()])
+    for each in mock_cluster.nodes.values():
         each.address = f"127.0.0.1:{found.port}"
     yield found
-    cluster.call_loop([found.stop()])
+    mock_cluster.call_loop([found.stop()])
 
 
 @pytest.fixture(autouse=True)
@@ -92,11 +92,11 @@ def quick(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_all_storages_of_a_process_leave_a_dead_connection(
-    cluster: Any, proxy: Proxy, monkeypatch: pytest.MonkeyPatch
+    mock_cluster: Any, proxy: Proxy, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The storages reconnect immediately, because the node responds on a new connection."""
     monkeypatch.setattr(dialing, "ATTEMPT_DELAY_SECONDS", 60.0)  # a slow handshake must not add a connection
-    cluster.commit_elsewhere(bytes(8))
+    mock_cluster.commit_elsewhere(bytes(8))
     storages = [ClientStorage(f"127.0.0.1:{proxy.port}", wait_timeout=30.0, cache_size=0) for _ in range(2)]
     assert proxy.accepted == 2, "each storage must have its own connection"
     run_in_loop(proxy.forget)
@@ -115,7 +115,7 @@ def test_all_storages_of_a_process_leave_a_dead_connection(
     ],
 )
 def test_slow_transfer_counts_as_activity(
-    cluster: Any, storage: Any, moved: list[tuple[int, int]], suspect: bool
+    mock_cluster: Any, storage: Any, moved: list[tuple[int, int]], suspect: bool
 ) -> None:
     def run_check() -> bool:
         each = next(each for each in storage.cluster._replicas.connections.values() if each.replica.connected)
@@ -163,7 +163,7 @@ def test_the_clients_own_stall_is_not_silence(storage: Any, stall: float, suspec
     assert run_in_loop(run_check) is suspect
 
 
-def test_blocked_direct_stream_triggers_a_probe(cluster: Any, storage: Any) -> None:
+def test_blocked_direct_stream_triggers_a_probe(mock_cluster: Any, storage: Any) -> None:
     """The probe lets the session, which may be idle, detect that the connections are dead."""
 
     def run_check(awaited: bool) -> bool:
@@ -177,10 +177,10 @@ def test_blocked_direct_stream_triggers_a_probe(cluster: Any, storage: Any) -> N
 
 
 def test_a_node_that_stalls_keeps_its_connections(
-    cluster: Any, storage: Any, wait_for: Callable[..., Any]
+    mock_cluster: Any, storage: Any, wait_for: Callable[..., Any]
 ) -> None:
-    cluster.commit_elsewhere(bytes(8))
-    replicas, nodes = storage.cluster._replicas, cluster.nodes.values()
+    mock_cluster.commit_elsewhere(bytes(8))
+    replicas, nodes = storage.cluster._replicas, mock_cluster.nodes.values()
     sessions = [each._session for each in replicas.connections.values()]
     run_in_loop(lambda: [node.reads.clear() for node in nodes])
     storage.cluster.read_async(Call("load_before", pb.LoadBefore(oid=bytes(8), before=maxtid)), bytes(8), print)
@@ -189,7 +189,7 @@ def test_a_node_that_stalls_keeps_its_connections(
     assert storage.load(bytes(8))[0] == b"elsewhere"
     for each in replicas.connections.values():
         if each._probe_task is not None:
-            cluster.call_loop([asyncio.wait_for(asyncio.shield(each._probe_task), 30)])
+            mock_cluster.call_loop([asyncio.wait_for(asyncio.shield(each._probe_task), 30)])
     assert sessions == [each._session for each in replicas.connections.values()]
 
 
@@ -213,8 +213,8 @@ def test_a_silent_node_keeps_its_connection_while_no_other_can_replace_it(
     assert run_in_loop(run_check) == reset
 
 
-def test_the_handshake_timeout_grows_for_a_slow_node(cluster: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    node = cluster.nodes[1]
+def test_the_handshake_timeout_grows_for_a_slow_node(mock_cluster: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    node = mock_cluster.nodes[1]
     welcome = node._welcome
     node._welcome = lambda *args: asyncio.get_running_loop().call_later(0.3, welcome, *args)
     monkeypatch.setattr(session, "HANDSHAKE_TIMEOUT_SECONDS", 0.2)

@@ -162,12 +162,12 @@ def test_callback_of_a_lost_stream_can_check_whether_the_request_was_sent() -> N
 
 
 def test_commit_blocked_by_flow_control_is_never_executed(
-    cluster: FakeCluster, registry: CollectorRegistry
+    mock_cluster: FakeCluster, registry: CollectorRegistry
 ) -> None:
-    cluster.max_record_bytes = cluster.max_transaction_bytes = 2 * MIB
-    storage = ClientStorage(cluster.addresses, wait_timeout=5.0, registry=registry)
+    mock_cluster.max_record_bytes = mock_cluster.max_transaction_bytes = 2 * MIB
+    storage = ClientStorage(mock_cluster.addresses, wait_timeout=5.0, registry=registry)
     try:
-        run_in_loop(cluster.nodes[cluster.leader].reads.clear)
+        run_in_loop(mock_cluster.nodes[mock_cluster.leader].reads.clear)
         outcomes: dict[bytes, type[Exception]] = {}
         flows = {}
         for number in range(1, 41):
@@ -179,13 +179,13 @@ def test_commit_blocked_by_flow_control_is_never_executed(
             with pytest.raises((errors.ClientDisconnected, errors.CommitOutcomeUnknown)) as caught:
                 response.wait(60)
             outcomes[identity] = caught.type
-        run_in_loop(cluster.nodes[cluster.leader].reads.set)
+        run_in_loop(mock_cluster.nodes[mock_cluster.leader].reads.set)
         body = pb.Transaction(records=[pb.NewRecord(oid=p64(99), data=b"behind all others")]).SerializeToString()
         storage.cluster.commit(b"last" * 4, body)
         refused = {identity for identity, kind in outcomes.items() if kind is errors.ClientDisconnected}
         assert refused and len(refused) < len(outcomes), "the test needs both refused and unknown outcomes"
-        assert not refused & cluster.committed.keys(), "a refused transaction was committed"
-        assert cluster.committed.keys() > outcomes.keys() - refused, (
+        assert not refused & mock_cluster.committed.keys(), "a refused transaction was committed"
+        assert mock_cluster.committed.keys() > outcomes.keys() - refused, (
             "a transaction that was in flight was not committed"
         )
     finally:

@@ -272,27 +272,27 @@ def test_connection_sends_no_more_parts_of_a_cancelled_call() -> None:
 # ---- storages -----------------------------------------------------------------------------------------------
 
 
-def test_large_transaction_is_sent_in_parts(cluster: FakeCluster, storage: Any) -> None:
+def test_large_transaction_is_sent_in_parts(mock_cluster: FakeCluster, storage: Any) -> None:
     tid = store(storage, 100, 100, 100, 900)
     for oid, record in records(100, 100, 100, 900).items():
         assert storage.load(oid) == (record.data, tid)
-    assert kinds(cluster, 1) == ["part"] * 9 + ["vote", "finish"]
+    assert kinds(mock_cluster, 1) == ["part"] * 9 + ["vote", "finish"]
 
 
-def test_cluster_with_a_lower_feature_level_gets_one_message(cluster: FakeCluster) -> None:
-    cluster.level = 0
-    storage = ClientStorage(cluster.addresses, wait_timeout=5.0)
+def test_cluster_with_a_lower_feature_level_gets_one_message(mock_cluster: FakeCluster) -> None:
+    mock_cluster.level = 0
+    storage = ClientStorage(mock_cluster.addresses, wait_timeout=5.0)
     store(storage, 900)
     storage.close()
-    assert kinds(cluster, 1) == ["vote", "finish"]
+    assert kinds(mock_cluster, 1) == ["vote", "finish"]
 
 
-def test_after_a_failover_all_parts_go_to_the_new_leader(cluster: FakeCluster, storage: Any) -> None:
-    cluster.nodes[1].lose_request = "finish"
-    cluster.nodes[1].on_loss = lambda: lead_on_loop(cluster, 2)
+def test_after_a_failover_all_parts_go_to_the_new_leader(mock_cluster: FakeCluster, storage: Any) -> None:
+    mock_cluster.nodes[1].lose_request = "finish"
+    mock_cluster.nodes[1].on_loss = lambda: lead_on_loop(mock_cluster, 2)
     tid = store(storage, 100, 100, 900)
     assert storage.loadSerial(p64(3), tid) == records(100, 100, 900)[p64(3)].data
-    assert kinds(cluster, 2) == ["part"] * 8 + ["commit"]
+    assert kinds(mock_cluster, 2) == ["part"] * 8 + ["commit"]
 
 
 def lead_on_loop(cluster: FakeCluster, node: int) -> None:
@@ -305,36 +305,38 @@ def lead_on_loop(cluster: FakeCluster, node: int) -> None:
 
 
 @pytest.mark.parametrize("reason", [pb.BUSY, pb.NOT_LEADER])
-def test_refused_part_is_retried_with_all_other_parts(cluster: FakeCluster, storage: Any, reason: int) -> None:
-    cluster.fail_next["part"].append(reason)
+def test_refused_part_is_retried_with_all_other_parts(
+    mock_cluster: FakeCluster, storage: Any, reason: int
+) -> None:
+    mock_cluster.fail_next["part"].append(reason)
     tid = store(storage, 900, 900, 900)
     assert storage.loadSerial(p64(3), tid) == records(900, 900, 900)[p64(3)].data
-    numbers = [each.part.number for each in cluster.nodes[1].seen if each.HasField("part")]
+    numbers = [each.part.number for each in mock_cluster.nodes[1].seen if each.HasField("part")]
     again = numbers.index(0, 1)
     assert numbers[again:] == list(range(18))
     assert numbers[:again] == list(range(again))
 
 
-def test_permanently_refused_part_fails_the_transaction(cluster: FakeCluster, storage: Any) -> None:
-    cluster.fail_next["part"].append(pb.TOO_LARGE)
+def test_permanently_refused_part_fails_the_transaction(mock_cluster: FakeCluster, storage: Any) -> None:
+    mock_cluster.fail_next["part"].append(pb.TOO_LARGE)
     with pytest.raises(E.TransactionTooLargeError):
         store(storage, 900)
     store(storage, 100)
 
 
-def test_a_stream_that_breaks_between_parts(cluster: FakeCluster, storage: Any) -> None:
-    cluster.nodes[1].lose_request = "part"
+def test_a_stream_that_breaks_between_parts(mock_cluster: FakeCluster, storage: Any) -> None:
+    mock_cluster.nodes[1].lose_request = "part"
     tid = store(storage, 900)
     assert storage.loadSerial(p64(1), tid) == records(900)[p64(1)].data
 
 
-def test_loads_of_other_threads_are_interleaved_with_parts(cluster: FakeCluster) -> None:
-    cluster.max_record_bytes = cluster.max_transaction_bytes = 1 << 20
-    cluster.stop(2, 3)
-    storage: Any = ClientStorage(cluster.addresses.split(",")[0], wait_timeout=60.0, cache_size=0)
+def test_loads_of_other_threads_are_interleaved_with_parts(mock_cluster: FakeCluster) -> None:
+    mock_cluster.max_record_bytes = mock_cluster.max_transaction_bytes = 1 << 20
+    mock_cluster.stop(2, 3)
+    storage: Any = ClientStorage(mock_cluster.addresses.split(",")[0], wait_timeout=60.0, cache_size=0)
     try:
         store(storage, 10)
-        node = cluster.nodes[1]
+        node = mock_cluster.nodes[1]
         began, queued = threading.Event(), threading.Event()
 
         def load() -> None:
@@ -367,24 +369,24 @@ def test_loads_of_other_threads_are_interleaved_with_parts(cluster: FakeCluster)
         storage.close()
 
 
-def test_bulk_restores_in_parts_and_in_order(cluster: FakeCluster, storage: Any) -> None:
+def test_bulk_restores_in_parts_and_in_order(mock_cluster: FakeCluster, storage: Any) -> None:
     source = Source([[100], [900, 900], [10], [700], [20]])
     storage.copyTransactionsFrom(source)
-    assert [each.tid for each in cluster.transactions] == [each.tid for each in source.transactions]
+    assert [each.tid for each in mock_cluster.transactions] == [each.tid for each in source.transactions]
     assert storage.loadSerial(p64(2), p64(2000)) == source.transactions[1].records[1].data
-    assert kinds(cluster, 1).count("commit") == 5 and kinds(cluster, 1).count("part") > 10
+    assert kinds(mock_cluster, 1).count("commit") == 5 and kinds(mock_cluster, 1).count("part") > 10
 
 
-def test_a_bulk_restore_survives_a_refused_part_and_a_failover(cluster: FakeCluster, storage: Any) -> None:
-    cluster.fail_next["part"] += [pb.BUSY]
-    cluster.nodes[1].lose_response_to = "commit"
-    cluster.nodes[1].on_loss = lambda: lead_on_loop(cluster, 3)
+def test_a_bulk_restore_survives_a_refused_part_and_a_failover(mock_cluster: FakeCluster, storage: Any) -> None:
+    mock_cluster.fail_next["part"] += [pb.BUSY]
+    mock_cluster.nodes[1].lose_response_to = "commit"
+    mock_cluster.nodes[1].on_loss = lambda: lead_on_loop(mock_cluster, 3)
     source = Source([[900, 900], [10], [700], [20]])
     storage.copyTransactionsFrom(source)
-    assert [each.tid for each in cluster.transactions] == [each.tid for each in source.transactions]
+    assert [each.tid for each in mock_cluster.transactions] == [each.tid for each in source.transactions]
 
 
-def test_a_bulk_restore_names_the_record_that_is_too_large(cluster: FakeCluster, storage: Any) -> None:
+def test_a_bulk_restore_names_the_record_that_is_too_large(mock_cluster: FakeCluster, storage: Any) -> None:
     oid, tid = p64(2).hex(), p64(2000).hex()
     with pytest.raises(
         E.TransactionTooLargeError, match=f"object {oid} of transaction {tid} has 1001 bytes, the limit is 1000: "
@@ -392,13 +394,13 @@ def test_a_bulk_restore_names_the_record_that_is_too_large(cluster: FakeCluster,
         storage.copyTransactionsFrom(Source([[100], [900, 1001]]))
 
 
-def test_a_bulk_restore_names_the_transaction_that_is_refused(cluster: FakeCluster, storage: Any) -> None:
-    cluster.fail_next["commit"].append(pb.TOO_LARGE)
+def test_a_bulk_restore_names_the_transaction_that_is_refused(mock_cluster: FakeCluster, storage: Any) -> None:
+    mock_cluster.fail_next["commit"].append(pb.TOO_LARGE)
     with pytest.raises(E.TransactionTooLargeError, match=f"^transaction {p64(1000).hex()}: "):
         storage.copyTransactionsFrom(Source([[100], [100]]))
 
 
-def test_a_bulk_restore_names_the_transaction_that_is_too_large(cluster: FakeCluster, storage: Any) -> None:
+def test_a_bulk_restore_names_the_transaction_that_is_too_large(mock_cluster: FakeCluster, storage: Any) -> None:
     with pytest.raises(E.TransactionTooLargeError, match=f"{p64(2000).hex()} has .* the limit is 5000"):
         storage.copyTransactionsFrom(Source([[100], [900] * 6]))
 

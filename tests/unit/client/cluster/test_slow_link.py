@@ -14,23 +14,23 @@ BYTES_PER_SECOND = 500_000
 RECORD = bytes(3 * BYTES_PER_SECOND // 2)
 
 
-def test_a_large_record_crosses_a_slow_link_once(cluster, open_storage, wait_for):
+def test_a_large_record_crosses_a_slow_link_once(mock_cluster, open_storage, wait_for):
     oid = tid_of(1)
-    tid = cluster.commit_elsewhere(oid, data=RECORD)
+    tid = mock_cluster.commit_elsewhere(oid, data=RECORD)
     with ExitStack() as stack:
-        for node, port in zip(cluster.nodes.values(), free_ports(len(cluster.nodes)), strict=True):
+        for node, port in zip(mock_cluster.nodes.values(), free_ports(len(mock_cluster.nodes)), strict=True):
             link = WanLink(port, int(node.address.rpartition(":")[2]), rate=BYTES_PER_SECOND)
             stack.enter_context(closing(link)).is_far = True
             node.address = f"127.0.0.1:{port}"
-        storage = stack.enter_context(closing(open_storage(cluster.addresses, cache_size=0)))
+        storage = stack.enter_context(closing(open_storage(mock_cluster.addresses, cache_size=0)))
         table = storage.cluster.context.table
-        wait_for(lambda: len(table.connected()) == len(cluster.nodes), "all replicas to be connected")
+        wait_for(lambda: len(table.connected()) == len(mock_cluster.nodes), "all replicas to be connected")
 
         def count_requests_for_one_load() -> int:
-            for node in cluster.nodes.values():
+            for node in mock_cluster.nodes.values():
                 node.served.clear()
             assert storage.loadSerial(oid, tid) == RECORD
-            return sum(node.served["load_serial"] for node in cluster.nodes.values())
+            return sum(node.served["load_serial"] for node in mock_cluster.nodes.values())
 
         # A busy machine may stall the link, and then a second request is right.
         assert any(count_requests_for_one_load() == 1 for _ in range(5))

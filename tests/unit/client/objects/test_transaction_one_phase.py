@@ -17,12 +17,12 @@ def count_round_trips(cluster: Any) -> dict[str, int]:
     return {kind: sum(each[kind] for each in served) for kind in ("commit", "vote", "finish")}
 
 
-def test_commits_and_conflicts(cluster: Any, storage: ClientStorage) -> None:
+def test_commits_and_conflicts(mock_cluster: Any, storage: ClientStorage) -> None:
     db = open_database(storage)
     with db.transaction() as connection:
         connection.root["car"], connection.root["counter"] = Car("one"), Counter()
     # The first commit created the root.
-    assert count_round_trips(cluster) == {"commit": 2, "vote": 0, "finish": 0}
+    assert count_round_trips(mock_cluster) == {"commit": 2, "vote": 0, "finish": 0}
 
     one, two = (db.connect(transaction.TransactionManager()) for _ in range(2))
     one.root["counter"].count += 1
@@ -31,7 +31,7 @@ def test_commits_and_conflicts(cluster: Any, storage: ClientStorage) -> None:
     # the commit is rejected, then the client resolves the conflict and sends a vote
     two.transaction_manager.commit()
     assert two.root["counter"].count == 3
-    assert count_round_trips(cluster) == {"commit": 4, "vote": 2, "finish": 1}
+    assert count_round_trips(mock_cluster) == {"commit": 4, "vote": 2, "finish": 1}
 
     one.sync()
     one.root["car"].name, two.root["car"].name = "a", "b"
@@ -40,7 +40,7 @@ def test_commits_and_conflicts(cluster: Any, storage: ClientStorage) -> None:
         two.transaction_manager.commit()
     two.transaction_manager.abort()
     assert two.root["car"].name == "a"
-    assert cluster.votes == {}
+    assert mock_cluster.votes == {}
 
     def rename(connection: Any) -> str:
         connection.root["car"].name += "c"
@@ -52,15 +52,15 @@ def test_commits_and_conflicts(cluster: Any, storage: ClientStorage) -> None:
     assert db.run(rename) == "xc"
 
 
-def test_several_participants_vote_first(cluster: Any, storage: ClientStorage) -> None:
+def test_several_participants_vote_first(mock_cluster: Any, storage: ClientStorage) -> None:
     db = open_database(storage)
     manager = transaction.TransactionManager()
     one, two = db.connect(manager), db.connect(manager)
     one.root["a"] = 1
-    before = count_round_trips(cluster)
+    before = count_round_trips(mock_cluster)
     manager.commit()
-    assert count_round_trips(cluster) == {**before, "commit": before["commit"] + 1}
+    assert count_round_trips(mock_cluster) == {**before, "commit": before["commit"] + 1}
     two.root["b"] = 2
     manager.get().join(OtherDataManager())
     manager.commit()
-    assert count_round_trips(cluster) == {"commit": before["commit"] + 1, "vote": 1, "finish": 1}
+    assert count_round_trips(mock_cluster) == {"commit": before["commit"] + 1, "vote": 1, "finish": 1}

@@ -235,7 +235,7 @@ def create(storage: Any, oid: bytes) -> None:
 
 @pytest.mark.parametrize(("reason", "error"), [(pb.BUSY, rc.StorageBusy), (pb.STORAGE_FULL, rc.StorageFull)])
 def test_a_storage_raises_the_error_and_stays_usable(
-    cluster: Any, storage: Any, registry: Any, reason: int, error: type[Exception]
+    mock_cluster: Any, storage: Any, registry: Any, reason: int, error: type[Exception]
 ) -> None:
     name = {pb.BUSY: "busy", pb.STORAGE_FULL: "storage_full"}[reason]
 
@@ -249,12 +249,12 @@ def test_a_storage_raises_the_error_and_stays_usable(
     # The fake clock counts rejections, so the last request before the deadline gets a response on any machine.
     storage.cluster.context = storage.cluster.context._replace(clock=read_metric)
     storage.cluster.wait_timeout = 3
-    cluster.fail_next["vote"] = [reason] * 1000
+    mock_cluster.fail_next["vote"] = [reason] * 1000
     with pytest.raises(error):
         create(storage, oid)
     retried = registry.get_sample_value("raftstorage_client_retries_total", {"storage": "test", "call": "vote"})
     assert (read_metric(), retried) == (3, 2)
-    cluster.fail_next["vote"] = []
+    mock_cluster.fail_next["vote"] = []
     create(storage, oid)
     assert storage.load(oid)[0] == b"data"
 
@@ -264,42 +264,44 @@ def source(transactions: int) -> tuple[MappingStorage, list[bytes]]:
     return found, [commit(found, {number.to_bytes(8): (Z64, b"data")}) for number in range(1, transactions + 1)]
 
 
-def test_a_restore_resumes_after_a_rejection(cluster: Any, storage: Any) -> None:
+def test_a_restore_resumes_after_a_rejection(mock_cluster: Any, storage: Any) -> None:
     other, tids = source(20)
 
     def progress(transactions: int, volume: int) -> None:
         if transactions == 5:
-            cluster.fail_next["commit"] = [pb.BUSY] * 20  # reject all requests in flight, as a node does
+            mock_cluster.fail_next["commit"] = [pb.BUSY] * 20  # reject all requests in flight, as a node does
         if transactions == 15:
-            cluster.fail_next["commit"] = [pb.STORAGE_FULL] * 20
+            mock_cluster.fail_next["commit"] = [pb.STORAGE_FULL] * 20
 
     storage.copyTransactionsFrom(other, progress=progress)
-    assert [tid for tid, _ in cluster.log] == tids
+    assert [tid for tid, _ in mock_cluster.log] == tids
 
 
 @pytest.mark.parametrize(("reason", "error"), [(pb.BUSY, rc.StorageBusy), (pb.STORAGE_FULL, rc.StorageFull)])
-def test_a_restore_fails_at_its_deadline(cluster: Any, storage: Any, reason: int, error: type[Exception]) -> None:
+def test_a_restore_fails_at_its_deadline(
+    mock_cluster: Any, storage: Any, reason: int, error: type[Exception]
+) -> None:
     other, tids = source(3)
     storage.cluster.commit_timeout = 2.0
-    cluster.fail_next["commit"] = [reason] * 100_000
+    mock_cluster.fail_next["commit"] = [reason] * 100_000
     with pytest.raises(error):
         storage.copyTransactionsFrom(other)
-    assert len(cluster.fail_next["commit"]) > 99_000, "the client retried without backing off"
-    cluster.fail_next["commit"] = []
+    assert len(mock_cluster.fail_next["commit"]) > 99_000, "the client retried without backing off"
+    mock_cluster.fail_next["commit"] = []
     storage.cluster.commit_timeout = 30.0  # allow for a busy machine
     storage.copyTransactionsFrom(other)
-    assert [tid for tid, _ in cluster.log] == tids
+    assert [tid for tid, _ in mock_cluster.log] == tids
 
 
 def test_the_rejection_reason_is_reported_even_if_the_leader_is_gone(
-    cluster: Any, storage: Any, monkeypatch: pytest.MonkeyPatch
+    mock_cluster: Any, storage: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     other, _ = source(1)
-    cluster.fail_next["commit"] = [pb.STORAGE_FULL]
+    mock_cluster.fail_next["commit"] = [pb.STORAGE_FULL]
     read_point = storage.cluster.read_point
 
     def unless_refused(timeout: float | None = None) -> bytes:
-        if not cluster.fail_next["commit"]:
+        if not mock_cluster.fail_next["commit"]:
             raise rc.ClientDisconnected("nobody is there")
         return read_point(timeout)  # type: ignore[no-any-return]
 

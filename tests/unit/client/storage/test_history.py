@@ -50,11 +50,11 @@ def test_more_metadata_than_fits_into_one_response(
 
 @pytest.mark.parametrize("then", ["older", "packed"])
 def test_first_page_is_returned_if_the_next_is_unavailable(
-    cluster: FakeCluster, storage: ClientStorage, then: str
+    mock_cluster: FakeCluster, storage: ClientStorage, then: str
 ) -> None:
     """The next response comes from a node that does not support `before`, or a pack has removed the object."""
-    tids = [cluster.commit_elsewhere(OID) for _ in range(5)][::-1]
-    real_history: Callable[[Node, pb.History], pb.Event] = cluster._history
+    tids = [mock_cluster.commit_elsewhere(OID) for _ in range(5)][::-1]
+    real_history: Callable[[Node, pb.History], pb.Event] = mock_cluster._history
 
     def respond(node: Node, call: pb.History) -> pb.Event:
         if call.before and then == "packed":
@@ -65,6 +65,6 @@ def test_first_page_is_returned_if_the_next_is_unavailable(
             event.history.more = True
         return event
 
-    cluster._history = respond  # type: ignore[method-assign]
+    mock_cluster._history = respond  # type: ignore[method-assign]
     storage.cluster.invalidations.wait_for(tids[0], 60)
     assert history_tids(storage, 9) == tids[:3]

@@ -30,7 +30,7 @@ SHORT, LONG = 0.05, 60.0
 
 
 @pytest.fixture
-def cluster() -> Iterator[BlobCluster]:
+def mock_cluster() -> Iterator[BlobCluster]:
     """A fake cluster that does not listen until `start` is called."""
     fake = BlobCluster()
     fake.stop()
@@ -44,8 +44,8 @@ def start(cluster: FakeCluster) -> None:
 
 
 @pytest.fixture
-def open_one(cluster: FakeCluster, open_storage: Callable[..., Any]) -> Callable[..., Any]:
-    return lambda **options: open_storage(cluster.addresses, wait=False, **{"wait_timeout": LONG, **options})
+def open_one(mock_cluster: FakeCluster, open_storage: Callable[..., Any]) -> Callable[..., Any]:
+    return lambda **options: open_storage(mock_cluster.addresses, wait=False, **{"wait_timeout": LONG, **options})
 
 
 def test_calls_raise_while_no_node_is_running(open_one: Callable[..., Any], tmp_path: Path) -> None:
@@ -67,20 +67,20 @@ def test_calls_raise_while_no_node_is_running(open_one: Callable[..., Any], tmp_
             call()
 
 
-def test_storage_works_once_a_node_is_running(cluster: FakeCluster, open_storage: Callable[..., Any]) -> None:
-    storage = open_storage(iter(cluster.addresses.split(",")), wait=False, wait_timeout=LONG)
+def test_storage_works_once_a_node_is_running(mock_cluster: FakeCluster, open_storage: Callable[..., Any]) -> None:
+    storage = open_storage(iter(mock_cluster.addresses.split(",")), wait=False, wait_timeout=LONG)
     waiting = threading.Thread(target=storage.lastTransaction)
     waiting.start()
-    start(cluster)
+    start(mock_cluster)
     waiting.join()
     with ZODB.DB(storage).transaction() as connection:
         connection.root()["n"] = 1
     assert storage.is_connected()
-    assert storage.load(z64)[1] == cluster.last
+    assert storage.load(z64)[1] == mock_cluster.last
 
 
 def test_database_registered_before_connecting_gets_invalidations(
-    cluster: FakeCluster, open_one: Callable[..., Any], wait_for: Callable[..., Any]
+    mock_cluster: FakeCluster, open_one: Callable[..., Any], wait_for: Callable[..., Any]
 ) -> None:
     invalidations: list[tuple[bytes, list[bytes]]] = []
 
@@ -92,19 +92,19 @@ def test_database_registered_before_connecting_gets_invalidations(
 
     storage = open_one()
     storage.registerDB(Listener())
-    start(cluster)
+    start(mock_cluster)
     storage.lastTransaction()
-    tid = cluster.commit_elsewhere(OID)
+    tid = mock_cluster.commit_elsewhere(OID)
     wait_for(lambda: invalidations, "the change")
     assert invalidations == [(tid, [OID])]
 
 
-def test_blobs(cluster: FakeCluster, open_one: Callable[..., Any], tmp_path: Path) -> None:
+def test_blobs(mock_cluster: FakeCluster, open_one: Callable[..., Any], tmp_path: Path) -> None:
     home = tmp_path / "blobs"
     storage = open_one(blob_dir=home)
     assert IBlobStorage.providedBy(storage)  # ZODB.DB checks the interfaces before it makes any call
     assert storage.blob_dir == str(home)
-    start(cluster)
+    start(mock_cluster)
     tid = commit(storage, tmp_path / "source", b"bytes", OID)
     assert Path(storage.loadBlob(OID, tid)).read_bytes() == b"bytes"
     assert (home / ".cluster").read_text() == CLUSTER_ID
@@ -113,7 +113,7 @@ def test_blobs(cluster: FakeCluster, open_one: Callable[..., Any], tmp_path: Pat
 
 
 def test_other_open_errors_are_raised_until_they_are_fixed(
-    cluster: FakeCluster,
+    mock_cluster: FakeCluster,
     open_one: Callable[..., Any],
     tmp_path: Path,
     wait_for: Callable[..., Any],
@@ -124,7 +124,7 @@ def test_other_open_errors_are_raised_until_they_are_fixed(
     marker.parent.mkdir()
     marker.write_text("another")
     storage = open_one(blob_dir=marker.parent)
-    start(cluster)
+    start(mock_cluster)
     wait_for(lambda: storage._opener._error, "the refusal")
     for _ in range(9):
         with pytest.raises(WrongCluster, match=r"holds blobs of another database \(id another,") as raised:
@@ -133,11 +133,11 @@ def test_other_open_errors_are_raised_until_they_are_fixed(
     assert not storage.is_connected()
     marker.unlink()
     wait_for(storage.is_connected, "the storage to be open")
-    assert storage.lastTransaction() == cluster.last
+    assert storage.lastTransaction() == mock_cluster.last
 
 
 def test_close_before_any_node_was_reachable(
-    cluster: FakeCluster,
+    mock_cluster: FakeCluster,
     open_one: Callable[..., Any],
     wait_for: Callable[..., Any],
     monkeypatch: pytest.MonkeyPatch,
@@ -146,7 +146,7 @@ def test_close_before_any_node_was_reachable(
     pausing: set[Backoff] = set()  # may include those of another storage in this process
     monkeypatch.setattr(Backoff, "next", lambda self, random: pausing.add(self) or 600.0)
     storage = open_one()
-    wait_for(lambda: len(pausing) >= len(cluster.nodes), "all dials to fail")
+    wait_for(lambda: len(pausing) >= len(mock_cluster.nodes), "all dials to fail")
     errors: list[BaseException] = []
 
     def wait() -> None:
@@ -160,16 +160,18 @@ def test_close_before_any_node_was_reachable(
     storage.close()
     waiting.join()
     assert [str(error) for error in errors] == ["the storage is closed"]
-    start(cluster)
+    start(mock_cluster)
     with pytest.raises(ClientDisconnected, match="the storage is closed"):
         storage.load(z64)
-    assert not any(node.seen for node in cluster.nodes.values())
+    assert not any(node.seen for node in mock_cluster.nodes.values())
 
 
-def test_invalid_arguments_are_reported_immediately(cluster: FakeCluster, open_one: Callable[..., Any]) -> None:
+def test_invalid_arguments_are_reported_immediately(
+    mock_cluster: FakeCluster, open_one: Callable[..., Any]
+) -> None:
     storage = open_one(read_only=True)
     assert storage.isReadOnly()
-    assert storage.getName() == cluster.addresses
+    assert storage.getName() == mock_cluster.addresses
     with pytest.raises(POSException.ReadOnlyError):
         storage.new_oid()
     with pytest.raises(POSException.Unsupported):
@@ -181,7 +183,7 @@ def test_invalid_arguments_are_reported_immediately(cluster: FakeCluster, open_o
 
 
 def test_cache_file_is_preserved_if_no_node_is_reachable(
-    cluster: FakeCluster, tmp_path: Path, caplog: pytest.LogCaptureFixture
+    mock_cluster: FakeCluster, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
     """The storage also does not wait for a node a second time."""
     path = tmp_path / "cache"
@@ -193,6 +195,6 @@ def test_cache_file_is_preserved_if_no_node_is_reachable(
     file.close()
     before = path.read_bytes()
     with caplog.at_level(logging.WARNING), pytest.raises(ClientDisconnected):
-        ClientStorage(cluster.addresses, wait_timeout=SHORT, cache_path=path)
+        ClientStorage(mock_cluster.addresses, wait_timeout=SHORT, cache_path=path)
     assert "discarding the persistent cache" not in caplog.text
     assert path.read_bytes() == before

@@ -70,11 +70,11 @@ print("closed")
 """
 
 
-def test_process_exits_however_it_closes_the_database(cluster: FakeCluster) -> None:
-    ZODB.DB(ClientStorage(cluster.addresses)).close()  # otherwise each process would create the root
+def test_process_exits_however_it_closes_the_database(mock_cluster: FakeCluster) -> None:
+    ZODB.DB(ClientStorage(mock_cluster.addresses)).close()  # otherwise each process would create the root
     running = {
         variant: subprocess.Popen(
-            [sys.executable, "-c", OPEN + args, cluster.addresses],
+            [sys.executable, "-c", OPEN + args, mock_cluster.addresses],
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
             text=True,
@@ -108,9 +108,9 @@ libc.__cxa_atexit(libc.usleep, ctypes.c_void_p(1_500_000), None)  # a slow destr
 
 
 @pytest.mark.parametrize("close", ["shop.db.close()", ""], ids=["closed", "left open"])
-def test_subinterpreter_can_be_destroyed(cluster: FakeCluster, close: str) -> None:
+def test_subinterpreter_can_be_destroyed(mock_cluster: FakeCluster, close: str) -> None:
     done = subprocess.run(
-        [sys.executable, "-c", INTERPRETER, cluster.addresses, OPEN + close],
+        [sys.executable, "-c", INTERPRETER, mock_cluster.addresses, OPEN + close],
         capture_output=True,
         text=True,
         timeout=100,

@@ -163,13 +163,15 @@ db.close()
     ],
     ids=["do something else", "open their own", "use it"],
 )
-def test_children_of_a_process_with_a_storage(cluster: FakeCluster, does: str, expected_output: list[str]) -> None:
+def test_children_of_a_process_with_a_storage(
+    mock_cluster: FakeCluster, does: str, expected_output: list[str]
+) -> None:
     script = textwrap.dedent(ALSO + OPEN + does + CONTINUE)
     done = subprocess.run(
-        [sys.executable, "-c", script, cluster.addresses], capture_output=True, text=True, timeout=120
+        [sys.executable, "-c", script, mock_cluster.addresses], capture_output=True, text=True, timeout=120
     )
     assert done.returncode == 0, done.stderr
-    expected = [line.replace("ADDRESSES", cluster.addresses) for line in expected_output]
+    expected = [line.replace("ADDRESSES", mock_cluster.addresses) for line in expected_output]
     assert done.stdout.splitlines() == [*expected, "the parent goes on"], done.stderr
 
 

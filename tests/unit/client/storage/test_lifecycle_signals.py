@@ -73,7 +73,7 @@ def test_close_during_a_commit_does_not_hang(
     kind: str, request: pytest.FixtureRequest, tmp_path: Path, rng: random.Random
 ) -> None:
     db_address = (
-        request.getfixturevalue("cluster").addresses if kind == "cluster" else f"embedded:{tmp_path / 'db'}"
+        request.getfixturevalue("mock_cluster").addresses if kind == "cluster" else f"embedded:{tmp_path / 'db'}"
     )
     done = subprocess.run(
         [sys.executable, "-c", PROGRAM, db_address, str(rng.randint(1, STEP)), str(STEP)],
@@ -129,7 +129,7 @@ for work, handler in (while_publishing, close), (while_publishing, call_and_clos
 """
 
 
-def test_close_during_an_update_of_the_metrics_does_not_hang(cluster) -> None:
-    command = [sys.executable, "-c", METRICS_PROGRAM, cluster.addresses]
+def test_close_during_an_update_of_the_metrics_does_not_hang(mock_cluster) -> None:
+    command = [sys.executable, "-c", METRICS_PROGRAM, mock_cluster.addresses]
     done = subprocess.run(command, capture_output=True, text=True)
     assert done.returncode == 0, done.stderr

@@ -26,10 +26,10 @@ NOON = 1_700_000_000.0
 
 
 @pytest.fixture
-def cluster(cluster: FakeCluster) -> FakeCluster:
-    cluster.level = HISTORY_LEVEL
-    cluster.commit_elsewhere(Z64)
-    return cluster
+def mock_cluster(mock_cluster: FakeCluster) -> FakeCluster:
+    mock_cluster.level = HISTORY_LEVEL
+    mock_cluster.commit_elsewhere(Z64)
+    return mock_cluster
 
 
 def script(cluster: FakeCluster, kind: str, respond: Callable[[Node, Any], pb.Event]) -> None:
@@ -69,8 +69,8 @@ def packed_to(cluster: FakeCluster, tid: bytes, gone: bool = False) -> None:
 # ---- pack ----------------------------------------------------------------------------------------------
 
 
-def test_pack_returns_when_the_leader_is_done(cluster: FakeCluster, storage: ClientStorage) -> None:
-    requests = packs(cluster, "marking", "collecting", "removing", "done")
+def test_pack_returns_when_the_leader_is_done(mock_cluster: FakeCluster, storage: ClientStorage) -> None:
+    requests = packs(mock_cluster, "marking", "collecting", "removing", "done")
     messages: list[str] = []
     storage.pack(NOON, None, progress=lambda state: messages.append(state.phase))
     assert messages == ["marking", "collecting", "removing", "done"]
@@ -79,94 +79,98 @@ def test_pack_returns_when_the_leader_is_done(cluster: FakeCluster, storage: Cli
     assert {call.collect for _, call in requests} == {True}
 
 
-def test_pack_time_becomes_a_tid(cluster: FakeCluster, storage: ClientStorage) -> None:
-    cluster.last = TimeStamp(2100, 1, 1, 0, 0, 0.0).raw()
-    requests = packs(cluster, "done")
+def test_pack_time_becomes_a_tid(mock_cluster: FakeCluster, storage: ClientStorage) -> None:
+    mock_cluster.last = TimeStamp(2100, 1, 1, 0, 0, 0.0).raw()
+    requests = packs(mock_cluster, "done")
     storage.pack(NOON)
     assert TimeStamp(requests[0][1].tid).timeTime() == pytest.approx(NOON, abs=1e-6)
 
 
-def test_pack_to_the_future_is_to_the_last_transaction(cluster: FakeCluster, storage: ClientStorage) -> None:
+def test_pack_to_the_future_is_to_the_last_transaction(mock_cluster: FakeCluster, storage: ClientStorage) -> None:
     """A slightly future time is allowed, because clocks differ and programs add a second to be safe."""
-    tid = cluster.commit_elsewhere(OID)
-    requests = packs(cluster, "done")
+    tid = mock_cluster.commit_elsewhere(OID)
+    requests = packs(mock_cluster, "done")
     storage.pack(time.time() + 80_000)
     assert requests[0][1].tid == tid
 
 
 @pytest.mark.parametrize("ahead", [1.7e12, 200_000, 253_402_214_400.0, float("inf")])
 def test_pack_to_an_implausible_time_is_refused(
-    cluster: FakeCluster, storage: ClientStorage, ahead: float
+    mock_cluster: FakeCluster, storage: ClientStorage, ahead: float
 ) -> None:
     """The usual cause is a time in milliseconds, which would remove all history."""
-    requests = packs(cluster, "done")
+    requests = packs(mock_cluster, "done")
     with pytest.raises(ValueError, match="more than a day ahead: pass seconds since 1970"):
         storage.pack(time.time() + ahead)
     assert not requests
 
 
-def test_replicas_have_caught_up_when_pack_returns(cluster: FakeCluster, storage: ClientStorage) -> None:
-    packs(cluster, "done")
-    before = {i: node.served["read_barrier"] for i, node in cluster.nodes.items()}
+def test_replicas_have_caught_up_when_pack_returns(mock_cluster: FakeCluster, storage: ClientStorage) -> None:
+    packs(mock_cluster, "done")
+    before = {i: node.served["read_barrier"] for i, node in mock_cluster.nodes.items()}
     storage.pack(NOON)
-    assert all(node.served["read_barrier"] > before[i] for i, node in cluster.nodes.items())
+    assert all(node.served["read_barrier"] > before[i] for i, node in mock_cluster.nodes.items())
 
 
-def test_pack_continues_on_the_next_leader_with_the_same_id(cluster: FakeCluster, storage: ClientStorage) -> None:
-    requests = packs(cluster, "marking", "marking", "done")
-    cluster.nodes[1].lose_response_to = "pack"
-    cluster.nodes[1].on_loss = lambda: setattr(cluster, "leader", 2)
+def test_pack_continues_on_the_next_leader_with_the_same_id(
+    mock_cluster: FakeCluster, storage: ClientStorage
+) -> None:
+    requests = packs(mock_cluster, "marking", "marking", "done")
+    mock_cluster.nodes[1].lose_response_to = "pack"
+    mock_cluster.nodes[1].on_loss = lambda: setattr(mock_cluster, "leader", 2)
     storage.pack(NOON)
     assert [node for node, _ in requests] == [1, 2, 2]
     assert len({call.pack_id for _, call in requests}) == 1
 
 
-def test_pack_without_waiting_returns_when_it_is_accepted(cluster: FakeCluster, storage: ClientStorage) -> None:
-    requests = packs(cluster, "marking")
+def test_pack_without_waiting_returns_when_it_is_accepted(
+    mock_cluster: FakeCluster, storage: ClientStorage
+) -> None:
+    requests = packs(mock_cluster, "marking")
     storage.pack(NOON, None, wait=False)
     assert len(requests) == 1
 
 
 def test_garbage_collection_problem_is_logged(
-    cluster: FakeCluster, storage: ClientStorage, caplog: pytest.LogCaptureFixture
+    mock_cluster: FakeCluster, storage: ClientStorage, caplog: pytest.LogCaptureFixture
 ) -> None:
     state = pb.PackState(phase="done", problem="garbage was not collected: records are encrypted")
-    script(cluster, "pack", lambda node, call: pb.Event(pack=state))
+    script(mock_cluster, "pack", lambda node, call: pb.Event(pack=state))
     storage.pack(NOON)
     assert "packed, but garbage was not collected: records are encrypted" in caplog.text
 
 
 @pytest.mark.parametrize(("opened", "requested", "collects"), [(True, False, False), (False, None, False)])
 def test_pack_follows_the_gc_options(
-    cluster: FakeCluster, opened: bool, requested: bool | None, collects: bool
+    mock_cluster: FakeCluster, opened: bool, requested: bool | None, collects: bool
 ) -> None:
-    requests = packs(cluster, "done")
-    storage = ClientStorage(cluster.addresses, pack_gc=opened)
+    requests = packs(mock_cluster, "done")
+    storage = ClientStorage(mock_cluster.addresses, pack_gc=opened)
     storage.pack(NOON, None, requested)  # HexStorage passes it by position
     storage.close()
     assert requests[0][1].collect is collects
 
 
 def test_pack_waits_for_the_feature_level_of_a_new_cluster(
-    cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
+    mock_cluster: FakeCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raftstorage.client.cluster.cluster.FEATURE_LEVEL_TIMEOUT_SECONDS", 60)
-    cluster.level = 0
-    storage = ClientStorage(cluster.addresses)
-    packs(cluster, "done")
+    mock_cluster.level = 0
+    storage = ClientStorage(mock_cluster.addresses)
+    packs(mock_cluster, "done")
     packing = threading.Thread(target=storage.pack, args=(NOON,))
     packing.start()
-    leader = cluster.leader_message()
+    leader = mock_cluster.leader_message()
     leader.level = HISTORY_LEVEL
-    run_in_loop(lambda: cluster.nodes[1].publish(pb.Event(leader=leader)))
+    run_in_loop(lambda: mock_cluster.nodes[1].publish(pb.Event(leader=leader)))
     packing.join(60)
     assert not packing.is_alive()
     storage.close()
 
 
-def test_an_old_cluster_has_no_undo_pack_or_deletion(cluster: FakeCluster) -> None:
-    cluster.level = HISTORY_LEVEL - 1
-    storage = ClientStorage(cluster.addresses)
+def test_an_old_cluster_has_no_undo_pack_or_deletion(mock_cluster: FakeCluster) -> None:
+    mock_cluster.level = HISTORY_LEVEL - 1
+    storage = ClientStorage(mock_cluster.addresses)
     with pytest.raises(POSException.Unsupported, match="too old"):
         storage.pack(NOON)
     transaction = TransactionMetaData()
@@ -179,12 +183,12 @@ def test_an_old_cluster_has_no_undo_pack_or_deletion(cluster: FakeCluster) -> No
     storage.close()
 
 
-def test_disconnected_client_does_not_report_the_cluster_as_too_old(cluster: FakeCluster) -> None:
+def test_disconnected_client_does_not_report_the_cluster_as_too_old(mock_cluster: FakeCluster) -> None:
     """A new cluster's feature level rises shortly after it starts."""
-    cluster.level = 0
-    with closing(ClientStorage(cluster.addresses)) as storage:
+    mock_cluster.level = 0
+    with closing(ClientStorage(mock_cluster.addresses)) as storage:
         storage.cluster.wait_timeout = 0.2
-        cluster.stop()
+        mock_cluster.stop()
         with pytest.raises(ClientDisconnected):
             storage.pack(NOON)
 
@@ -192,15 +196,19 @@ def test_disconnected_client_does_not_report_the_cluster_as_too_old(cluster: Fak
 # ---- packed revisions ----------------------------------------------------------------------------------
 
 
-def test_a_revision_packed_away_is_none_as_in_a_filestorage(cluster: FakeCluster, storage: ClientStorage) -> None:
-    tid = cluster.commit_elsewhere(OID)
-    packed_to(cluster, tid)
+def test_a_revision_packed_away_is_none_as_in_a_filestorage(
+    mock_cluster: FakeCluster, storage: ClientStorage
+) -> None:
+    tid = mock_cluster.commit_elsewhere(OID)
+    packed_to(mock_cluster, tid)
     assert storage.loadBefore(OID, tid) is None
 
 
-def test_object_removed_by_a_pack_raises_a_transient_error(cluster: FakeCluster, storage: ClientStorage) -> None:
-    tid = cluster.commit_elsewhere(OID)
-    packed_to(cluster, tid, gone=True)
+def test_object_removed_by_a_pack_raises_a_transient_error(
+    mock_cluster: FakeCluster, storage: ClientStorage
+) -> None:
+    tid = mock_cluster.commit_elsewhere(OID)
+    packed_to(mock_cluster, tid, gone=True)
     with pytest.raises(PackedAway) as caught:
         storage.loadBefore(OID, tid)
     assert caught.value.oid == OID
@@ -211,19 +219,19 @@ def test_object_removed_by_a_pack_raises_a_transient_error(cluster: FakeCluster,
 
 
 def test_object_unknown_to_a_lagging_replica_counts_as_created_later(
-    cluster: FakeCluster, storage: ClientStorage
+    mock_cluster: FakeCluster, storage: ClientStorage
 ) -> None:
     """At an older snapshot, the connection then raises ReadConflictError and the transaction is retried."""
-    tid = cluster.commit_elsewhere(OID)
+    tid = mock_cluster.commit_elsewhere(OID)
     storage.cluster.invalidations.wait_for(tid, 60)
-    serve = cluster._load_before
+    serve = mock_cluster._load_before
 
     def respond(node: Node, call: pb.LoadBefore) -> pb.Event:
         if call.at_least < tid:  # the response of a replica that has applied only that much
             return pb.Event(failure=pb.Failure(reason=pb.NO_SUCH_OBJECT, oid=call.oid))
         return serve(node, call)
 
-    script(cluster, "load_before", respond)
+    script(mock_cluster, "load_before", respond)
     assert storage.loadBefore(OID, tid) is None
     for before in (tid, tid_of(1000)):
         with pytest.raises(POSException.POSKeyError):
@@ -262,21 +270,21 @@ def pages(cluster: FakeCluster, objects: dict[bytes, bytes], size: int) -> list[
 
 @pytest.mark.parametrize("size", [1, 2, 3, 10])
 def test_records_are_iterated_page_by_page(
-    cluster: FakeCluster, storage: ClientStorage, size: int, monkeypatch: pytest.MonkeyPatch
+    mock_cluster: FakeCluster, storage: ClientStorage, size: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(ReplicaTable, "hedge_delay", lambda *_: 10.0)  # a hedged request would count twice
     objects = {tid_of(n): b"%d" % n if n not in (2, 3, 4, 9) else b"" for n in range(10)}
-    requests = pages(cluster, objects, size)
+    requests = pages(mock_cluster, objects, size)
     assert walk(storage) == [(oid, data) for oid, data in objects.items() if data]
     assert len(requests) == -(-10 // size)  # each page is requested once
     assert len({call.before for call in requests}) == 1
 
 
-def test_iteration_continues_after_a_concurrent_pack(cluster: FakeCluster, storage: ClientStorage) -> None:
-    requests = pages(cluster, {tid_of(n): b"data" for n in range(4)}, 2)
-    serve = cluster._current_records  # type: ignore[attr-defined]
+def test_iteration_continues_after_a_concurrent_pack(mock_cluster: FakeCluster, storage: ClientStorage) -> None:
+    requests = pages(mock_cluster, {tid_of(n): b"data" for n in range(4)}, 2)
+    serve = mock_cluster._current_records  # type: ignore[attr-defined]
     first = storage.record_iternext()
-    tid = cluster.commit_elsewhere(OTHER)
+    tid = mock_cluster.commit_elsewhere(OTHER)
 
     def respond(node: Node, call: pb.CurrentRecords) -> pb.Event:
         if call.before <= tid:
@@ -284,7 +292,7 @@ def test_iteration_continues_after_a_concurrent_pack(cluster: FakeCluster, stora
         event: pb.Event = serve(node, call)
         return event
 
-    script(cluster, "current_records", respond)
+    script(mock_cluster, "current_records", respond)
     seen = [first[0]]
     following = first[3]
     while following is not None:
@@ -294,13 +302,13 @@ def test_iteration_continues_after_a_concurrent_pack(cluster: FakeCluster, stora
     assert requests[-1].before > tid
 
 
-def test_iteration_can_start_at_an_oid(cluster: FakeCluster, storage: ClientStorage) -> None:
-    pages(cluster, {tid_of(n): b"data" for n in (1, 5)}, 10)
+def test_iteration_can_start_at_an_oid(mock_cluster: FakeCluster, storage: ClientStorage) -> None:
+    pages(mock_cluster, {tid_of(n): b"data" for n in (1, 5)}, 10)
     assert storage.record_iternext(tid_of(3))[0] == tid_of(5)
 
 
-def test_an_empty_storage_has_no_record(cluster: FakeCluster, storage: ClientStorage) -> None:
-    pages(cluster, {}, 10)
+def test_an_empty_storage_has_no_record(mock_cluster: FakeCluster, storage: ClientStorage) -> None:
+    pages(mock_cluster, {}, 10)
     with pytest.raises(ValueError, match="no records"):
         storage.record_iternext()
 

@@ -52,24 +52,24 @@ if ending == "SIGTERM":
 
 @pytest.mark.integration
 @pytest.mark.parametrize(("ending", "status"), [("SIGTERM", -signal.SIGTERM), ("exit", 0)])
-def test_cache_of_a_reader_is_saved_without_close(cluster, tmp_path, ending, status):
+def test_cache_of_a_reader_is_saved_without_close(mock_cluster, tmp_path, ending, status):
     pages = [PersistentMapping() for _ in range(20)]
-    with closing(ZODB.DB(ClientStorage(cluster.addresses))) as db, db.transaction() as connection:
+    with closing(ZODB.DB(ClientStorage(mock_cluster.addresses))) as db, db.transaction() as connection:
         connection.root()["pages"] = pages
     oids = {bytes(8), *(page._p_oid for page in pages)}
-    command = [sys.executable, "-c", READER, cluster.addresses, tmp_path / "cache", ending]
+    command = [sys.executable, "-c", READER, mock_cluster.addresses, tmp_path / "cache", ending]
     done = subprocess.run(command, input="\n".join(map(bytes.hex, oids)), text=True, timeout=60)
     assert done.returncode == status
     with closing(CacheFile.open(tmp_path / "cache")) as file:
-        assert file.load(cache := RecordCache()).tid == cluster.last
+        assert file.load(cache := RecordCache()).tid == mock_cluster.last
     assert set(cache) == oids
 
 
 @pytest.mark.parametrize("interrupted", ["cache", "read_ahead"])
-def test_close_that_interrupts_a_load_saves_the_cache(cluster, tmp_path, monkeypatch, interrupted):
+def test_close_that_interrupts_a_load_saves_the_cache(mock_cluster, tmp_path, monkeypatch, interrupted):
     monkeypatch.setattr("raftstorage.client.storage.storage.CACHE_LOCK_TIMEOUT_SECONDS", 0.01)
-    ZODB.DB(ClientStorage(cluster.addresses)).close()
-    storage = ClientStorage(cluster.addresses, cache_path=tmp_path / "cache", name="interrupted")
+    ZODB.DB(ClientStorage(mock_cluster.addresses)).close()
+    storage = ClientStorage(mock_cluster.addresses, cache_path=tmp_path / "cache", name="interrupted")
     storage.load(bytes(8))
     with getattr(storage._loader, interrupted)._lock:  # as in a signal handler
         storage.close()

@@ -42,16 +42,16 @@ class Value(Persistent):
 
 
 @pytest.fixture
-def filled(cluster: Any) -> Any:
+def filled(mock_cluster: Any) -> Any:
     """Store the values 0 to VALUES in a list and in a BTree, and one more object that tests change."""
-    cluster.max_record_bytes = cluster.max_transaction_bytes = 1 << 20
-    db = ZODB.DB(ClientStorage(cluster.addresses))
+    mock_cluster.max_record_bytes = mock_cluster.max_transaction_bytes = 1 << 20
+    db = ZODB.DB(ClientStorage(mock_cluster.addresses))
     with db.transaction() as connection:
         root = connection.root()
         root["list"] = PersistentList(Value(number) for number in range(VALUES))
         root["tree"] = OOBTree({number: Value(number) for number in range(VALUES)})
     db.close()
-    return cluster
+    return mock_cluster
 
 
 @pytest.fixture

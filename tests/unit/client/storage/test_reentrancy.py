@@ -21,10 +21,10 @@ WORK = {
 
 
 @pytest.mark.parametrize("work", WORK)
-def test_finalizer_inside_the_cache_while_an_invalidation_arrives(cluster, wait_for, work):
+def test_finalizer_inside_the_cache_while_an_invalidation_arrives(mock_cluster, wait_for, work):
     class Finalized:
         def __del__(self):
-            tid = cluster.commit_elsewhere(p64(999))
+            tid = mock_cluster.commit_elsewhere(p64(999))
             wait_for(lambda: db.storage.cluster.invalidations.accepted == tid, "the invalidation")
             try:
                 outcomes.append(WORK[work](connection))
@@ -36,9 +36,9 @@ def test_finalizer_inside_the_cache_while_an_invalidation_arrives(cluster, wait_
         Finalized()
         yield from ()
 
-    with contextlib.closing(ZODB.DB(ClientStorage(cluster.addresses))) as db, db.transaction() as connection:
+    with contextlib.closing(ZODB.DB(ClientStorage(mock_cluster.addresses))) as db, db.transaction() as connection:
         connection.root()["ghost"] = PersistentMapping()
-    storage, outcomes = ClientStorage(cluster.addresses, consistency="latest", read_ahead=0), []
+    storage, outcomes = ClientStorage(mock_cluster.addresses, consistency="latest", read_ahead=0), []
     with contextlib.closing(ZODB.DB(storage)) as db, ThreadPoolExecutor(1) as pool:
         connection = db.open(transaction.TransactionManager())
         connection.root()._p_activate()

@@ -65,7 +65,7 @@ def metric(registry: CollectorRegistry, name: str, **labels: str) -> float:
     return registry.get_sample_value(f"raftstorage_client_{name}", {"storage": "test", **labels}) or 0.0
 
 
-def test_commit_and_load(cluster: Any, storage: Any, registry: CollectorRegistry) -> None:
+def test_commit_and_load(mock_cluster: Any, storage: Any, registry: CollectorRegistry) -> None:
     oid = storage.new_oid()
     first = commit(storage, oid, data=b"one")
     second = commit(storage, oid, first, b"two")
@@ -83,44 +83,44 @@ def test_commit_and_load(cluster: Any, storage: Any, registry: CollectorRegistry
     assert metric(registry, "leader") == 1
 
 
-def test_reads_go_to_all_nodes(cluster: Any, storage: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_reads_go_to_all_nodes(mock_cluster: Any, storage: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(balancer, "SLOW_MARGIN_SECONDS", math.inf)  # a slow read would reduce its node's share
     tid = commit(storage, b"\0" * 7 + b"\1")
     storage.cluster.invalidations.wait_for(tid, 60)
     for _ in range(120):
         storage.load(b"\0" * 7 + b"\1")
-    served = [node.served["load_before"] for node in cluster.nodes.values()]
+    served = [node.served["load_before"] for node in mock_cluster.nodes.values()]
     assert min(served) >= 20
 
 
-def test_invalidations_are_delivered_before_the_last_tid_advances(cluster: Any, storage: Any) -> None:
+def test_invalidations_are_delivered_before_the_last_tid_advances(mock_cluster: Any, storage: Any) -> None:
     wrapper = Wrapper(storage)
     oid = b"\0" * 7 + b"\1"
-    tids = [cluster.commit_elsewhere(oid) for _ in range(5)]
+    tids = [mock_cluster.commit_elsewhere(oid) for _ in range(5)]
     storage.cluster.invalidations.wait_for(tids[-1], 60)
     assert [tid for tid, _, _ in wrapper.invalidations] == tids
     assert all(last < tid for tid, _, last in wrapper.invalidations)
     assert storage.lastTransaction() == tids[-1]
 
 
-def test_loads_are_never_newer_than_the_delivered_invalidations(cluster: Any, storage: Any) -> None:
+def test_loads_are_never_newer_than_the_delivered_invalidations(mock_cluster: Any, storage: Any) -> None:
     oid = b"\0" * 7 + b"\1"
-    seen = cluster.commit_elsewhere(oid, data=b"seen")
+    seen = mock_cluster.commit_elsewhere(oid, data=b"seen")
     storage.cluster.invalidations.wait_for(seen, 60)
 
     def hold() -> None:
-        for node in cluster.nodes.values():
+        for node in mock_cluster.nodes.values():
             node.held = []
 
     run_in_loop(hold)
-    unseen = cluster.commit_elsewhere(oid, data=b"unseen")
+    unseen = mock_cluster.commit_elsewhere(oid, data=b"unseen")
     assert storage.loadBefore(oid, maxtid) == (b"seen", seen, None)
-    run_in_loop(lambda: cluster.nodes[3].release_held())
+    run_in_loop(lambda: mock_cluster.nodes[3].release_held())
     storage.cluster.invalidations.wait_for(unseen, 60)
     assert storage.loadBefore(oid, maxtid) == (b"unseen", unseen, None)
 
 
-def test_own_commit_is_invisible_until_its_callback_returns(cluster: Any, storage: Any) -> None:
+def test_own_commit_is_invisible_until_its_callback_returns(mock_cluster: Any, storage: Any) -> None:
     wrapper = Wrapper(storage)
     oid = b"\0" * 7 + b"\1"
     first = commit(storage, oid)
@@ -153,7 +153,7 @@ def test_own_commit_is_invisible_until_its_callback_returns(cluster: Any, storag
 
 
 def test_other_commits_are_delivered_while_one_is_being_finished(
-    cluster: Any, storage: Any, wait_for: Any
+    mock_cluster: Any, storage: Any, wait_for: Any
 ) -> None:
     """Only the transaction's own invalidation waits for the response to Finish."""
     wrapper = Wrapper(storage)
@@ -161,17 +161,17 @@ def test_other_commits_are_delivered_while_one_is_being_finished(
     storage.tpc_vote(transaction)
 
     def silence() -> None:
-        cluster.nodes[1].silent = True
+        mock_cluster.nodes[1].silent = True
 
     run_in_loop(silence)
     finished: dict[str, bytes] = {}
     thread = threading.Thread(target=lambda: finished.update(tid=storage.tpc_finish(transaction)))
     thread.start()
-    wait_for(lambda: cluster.nodes[1].served["finish"], "the leader to receive the Finish")
-    other = cluster.commit_elsewhere(b"\0" * 7 + b"\2")
+    wait_for(lambda: mock_cluster.nodes[1].served["finish"], "the leader to receive the Finish")
+    other = mock_cluster.commit_elsewhere(b"\0" * 7 + b"\2")
     storage.cluster.invalidations.wait_for(other, 60)
     assert [tid for tid, _, _ in wrapper.invalidations] == [other]
-    cluster.lead(2)
+    mock_cluster.lead(2)
     thread.join(60)
     assert finished["tid"] > other
     assert storage.lastTransaction() == finished["tid"]
@@ -180,83 +180,83 @@ def test_other_commits_are_delivered_while_one_is_being_finished(
 @pytest.mark.parametrize("fault", ["lose_response_to", "lose_request"])
 @pytest.mark.parametrize("failover", [False, True])
 def test_lost_finish_is_retried_and_commits_once(
-    cluster: Any, storage: Any, registry: CollectorRegistry, fault: str, failover: bool
+    mock_cluster: Any, storage: Any, registry: CollectorRegistry, fault: str, failover: bool
 ) -> None:
     oid = b"\0" * 7 + b"\1"
     transaction = begin(storage, oid, Z64, b"once")
     storage.tpc_vote(transaction)
-    setattr(cluster.nodes[1], fault, "finish")
+    setattr(mock_cluster.nodes[1], fault, "finish")
     callback_tids: list[bytes] = []
 
     def start_election() -> None:
-        cluster.leader = 0
-        threading.Timer(0.3, cluster.lead, (2,)).start()
+        mock_cluster.leader = 0
+        threading.Timer(0.3, mock_cluster.lead, (2,)).start()
 
     if failover:  # the retry first finds no leader, and then a different one
-        cluster.nodes[1].on_loss = start_election
+        mock_cluster.nodes[1].on_loss = start_election
     tid = storage.tpc_finish(transaction, callback_tids.append)
     assert callback_tids == [tid]
-    assert [t for t, _ in cluster.records[oid]] == [tid]
+    assert [t for t, _ in mock_cluster.records[oid]] == [tid]
     assert storage.lastTransaction() == tid
     assert metric(registry, "commits_total") == 1
     assert metric(registry, "retries_total", call="finish") >= 1
     assert metric(registry, "disconnects_total") == 1
 
 
-def test_client_switches_from_a_silent_leader_to_the_new_one(cluster: Any, storage: Any) -> None:
-    run_in_loop(lambda: setattr(cluster.nodes[1], "silent", True))
-    threading.Timer(0.2, cluster.lead, (3,)).start()
+def test_client_switches_from_a_silent_leader_to_the_new_one(mock_cluster: Any, storage: Any) -> None:
+    run_in_loop(lambda: setattr(mock_cluster.nodes[1], "silent", True))
+    threading.Timer(0.2, mock_cluster.lead, (3,)).start()
     tid = commit(storage, b"\0" * 7 + b"\1")
-    assert cluster.last == tid
-    assert cluster.nodes[3].served["vote"] == 1
+    assert mock_cluster.last == tid
+    assert mock_cluster.nodes[3].served["vote"] == 1
 
 
-def test_commit_without_a_response_has_an_unknown_outcome(cluster: Any, registry: Any) -> None:
+def test_commit_without_a_response_has_an_unknown_outcome(mock_cluster: Any, registry: Any) -> None:
     storage = ClientStorage(
-        cluster.addresses, commit_timeout=0.5, wait_timeout=5, cache_size=0, registry=registry, name="test"
+        mock_cluster.addresses, commit_timeout=0.5, wait_timeout=5, cache_size=0, registry=registry, name="test"
     )
     oid = b"\0" * 7 + b"\1"
     transaction = begin(storage, oid, Z64, b"data")
     storage.tpc_vote(transaction)
-    cluster.nodes[1].lose_response_to = "finish"
-    run_in_loop(lambda: cluster.fail_next["commit"].extend([pb.LEADERSHIP_LOST] * 100))
+    mock_cluster.nodes[1].lose_response_to = "finish"
+    run_in_loop(lambda: mock_cluster.fail_next["commit"].extend([pb.LEADERSHIP_LOST] * 100))
     with pytest.raises(rc.CommitOutcomeUnknown) as caught:
         storage.tpc_finish(transaction)
     assert isinstance(caught.value, E.StorageError)
-    run_in_loop(cluster.fail_next.clear)
+    run_in_loop(mock_cluster.fail_next.clear)
     storage.cluster.commit_timeout = 60.0
-    assert storage.commit_outcome(caught.value) == cluster.last
-    assert len(cluster.records[oid]) == 1
-    commit(storage, oid, cluster.last)  # the storage is still usable
+    assert storage.commit_outcome(caught.value) == mock_cluster.last
+    assert len(mock_cluster.records[oid]) == 1
+    commit(storage, oid, mock_cluster.last)  # the storage is still usable
     storage.close()
 
 
-def test_expired_lease_is_harmless_without_a_competing_commit(cluster: Any, storage: Any) -> None:
+def test_expired_lease_is_harmless_without_a_competing_commit(mock_cluster: Any, storage: Any) -> None:
     """A lease can expire when another database in the same transaction is slow to vote."""
     oid = b"\0" * 7 + b"\1"
     transaction = begin(storage, oid, Z64, b"data")
     storage.tpc_vote(transaction)
-    cluster.fail_next["finish"].append(pb.LEASE_EXPIRED)
+    mock_cluster.fail_next["finish"].append(pb.LEASE_EXPIRED)
     tid = storage.tpc_finish(transaction)
-    assert (cluster.last, storage.load(oid)) == (tid, (b"data", tid))
-    assert cluster.nodes[1].served["commit"] == 1 and len(cluster.log) == 1
+    assert (mock_cluster.last, storage.load(oid)) == (tid, (b"data", tid))
+    assert mock_cluster.nodes[1].served["commit"] == 1 and len(mock_cluster.log) == 1
 
 
-def test_expired_lease_conflicts_with_a_competing_commit(cluster: Any, storage: Any) -> None:
+def test_expired_lease_conflicts_with_a_competing_commit(mock_cluster: Any, storage: Any) -> None:
     oid = b"\0" * 7 + b"\1"
     transaction = begin(storage, oid, Z64, b"data")
     storage.tpc_vote(transaction)
-    first = cluster.commit_elsewhere(oid)
-    cluster.fail_next["finish"].append(pb.LEASE_EXPIRED)
+    first = mock_cluster.commit_elsewhere(oid)
+    mock_cluster.fail_next["finish"].append(pb.LEASE_EXPIRED)
     with pytest.raises(E.ConflictError) as caught:
         storage.tpc_finish(transaction)
     assert (caught.value.oid, caught.value.serials) == (oid, (first, Z64))
     storage.tpc_abort(transaction)
-    assert len(cluster.log) == 1
+    assert len(mock_cluster.log) == 1
     commit(storage, oid, first)
 
 
-def test_conflicts_are_resolved_and_reported(cluster: Any, storage: Any, registry: CollectorRegistry) -> None:
+def test_conflicts_are_resolved_and_reported(mock_cluster: Any, storage: Any, registry: CollectorRegistry) -> None:
     Wrapper(storage)
     oid = storage.new_oid()
     first = commit(storage, oid, data=zodb_pickle(Counter(1)))
@@ -269,7 +269,7 @@ def test_conflicts_are_resolved_and_reported(cluster: Any, storage: Any, registr
     assert metric(registry, "conflicts_total", kind="resolved") == 1
 
 
-def test_unresolved_conflicts(cluster: Any, storage: Any, registry: CollectorRegistry) -> None:
+def test_unresolved_conflicts(mock_cluster: Any, storage: Any, registry: CollectorRegistry) -> None:
     oid = storage.new_oid()
     first = commit(storage, oid, data=zodb_pickle(Counter.__base__()))
     second = commit(storage, oid, first, zodb_pickle(Counter.__base__()))
@@ -287,68 +287,68 @@ def test_unresolved_conflicts(cluster: Any, storage: Any, registry: CollectorReg
     assert metric(registry, "conflicts_total", kind="read") == 1
 
 
-def test_a_new_stream_resumes_where_the_client_is(cluster: Any, storage: Any) -> None:
+def test_a_new_stream_resumes_where_the_client_is(mock_cluster: Any, storage: Any) -> None:
     wrapper = Wrapper(storage)
     oid = b"\0" * 7 + b"\1"
-    first = cluster.commit_elsewhere(oid)
+    first = mock_cluster.commit_elsewhere(oid)
     storage.cluster.invalidations.wait_for(first, 60)
-    cluster.stop()
-    missed = [cluster.commit_elsewhere(oid), cluster.commit_elsewhere(oid)]
+    mock_cluster.stop()
+    missed = [mock_cluster.commit_elsewhere(oid), mock_cluster.commit_elsewhere(oid)]
     with pytest.raises(rc.ClientDisconnected):
         storage.cluster.wait_timeout = 0.2
         storage.load(oid)
     storage.cluster.wait_timeout = 10.0
-    cluster.restart(2)
+    mock_cluster.restart(2)
     storage.cluster.invalidations.wait_for(missed[-1], 10)
     assert [tid for tid, _, _ in wrapper.invalidations] == [first, *missed]
 
 
-def test_reads_skip_silent_and_lagging_replicas(cluster: Any, storage: Any) -> None:
+def test_reads_skip_silent_and_lagging_replicas(mock_cluster: Any, storage: Any) -> None:
     tid = commit(storage, b"\0" * 7 + b"\1")
-    run_in_loop(lambda: setattr(cluster.nodes[2], "silent", True))
-    run_in_loop(lambda: setattr(cluster.nodes[3], "lagging", True))
+    run_in_loop(lambda: setattr(mock_cluster.nodes[2], "silent", True))
+    run_in_loop(lambda: setattr(mock_cluster.nodes[3], "lagging", True))
     for _ in range(5):
         assert storage.load(b"\0" * 7 + b"\1")[1] == tid
 
 
 def test_reads_without_a_leader(
-    cluster: Any, registry: CollectorRegistry, monkeypatch: pytest.MonkeyPatch
+    mock_cluster: Any, registry: CollectorRegistry, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr("raftstorage.client.cluster.cluster.QUORUM_TIMEOUT_SECONDS", 0.3)
-    tid = cluster.commit_elsewhere(b"\0" * 7 + b"\1")
-    run_in_loop(lambda: setattr(cluster, "leader", 0))
-    cluster.stop(1, 2)
-    storage = ClientStorage(cluster.addresses, cache_size=0, registry=registry, wait_timeout=5)
+    tid = mock_cluster.commit_elsewhere(b"\0" * 7 + b"\1")
+    run_in_loop(lambda: setattr(mock_cluster, "leader", 0))
+    mock_cluster.stop(1, 2)
+    storage = ClientStorage(mock_cluster.addresses, cache_size=0, registry=registry, wait_timeout=5)
     assert storage.lastTransaction() == tid
     assert storage.load(b"\0" * 7 + b"\1") == (b"elsewhere", tid)
     storage.close()
 
 
-def test_members_are_discovered(cluster: Any, registry: CollectorRegistry) -> None:
-    storage = ClientStorage(cluster.nodes[2].address, cache_size=0, registry=registry, wait_timeout=5)
+def test_members_are_discovered(mock_cluster: Any, registry: CollectorRegistry) -> None:
+    storage = ClientStorage(mock_cluster.nodes[2].address, cache_size=0, registry=registry, wait_timeout=5)
     commit(storage, b"\0" * 7 + b"\1")
-    cluster.stop(2)
-    cluster.lead(3)
+    mock_cluster.stop(2)
+    mock_cluster.lead(3)
     commit(storage, b"\0" * 7 + b"\2")
     storage.close()
-    cluster.restart(2)
+    mock_cluster.restart(2)
 
 
-def test_linearizable_sync_sees_what_was_committed(cluster: Any, registry: CollectorRegistry) -> None:
+def test_linearizable_sync_sees_what_was_committed(mock_cluster: Any, registry: CollectorRegistry) -> None:
     storage = ClientStorage(
-        cluster.addresses, cache_size=0, registry=registry, consistency="linearizable", wait_timeout=5
+        mock_cluster.addresses, cache_size=0, registry=registry, consistency="linearizable", wait_timeout=5
     )
-    tid = cluster.commit_elsewhere(b"\0" * 7 + b"\1")
+    tid = mock_cluster.commit_elsewhere(b"\0" * 7 + b"\1")
     storage.sync()
     assert storage.lastTransaction() == tid
     storage.close()
 
 
-def test_iteration_is_a_snapshot_in_pages(cluster: Any, storage: Any) -> None:
-    tids = [cluster.commit_elsewhere(bytes(7) + bytes([n])) for n in range(1, 6)]
+def test_iteration_is_a_snapshot_in_pages(mock_cluster: Any, storage: Any) -> None:
+    tids = [mock_cluster.commit_elsewhere(bytes(7) + bytes([n])) for n in range(1, 6)]
     storage.cluster.invalidations.wait_for(tids[-1], 60)
     iterator = storage.iterator()
-    cluster.commit_elsewhere(b"\0" * 7 + b"\7")
+    mock_cluster.commit_elsewhere(b"\0" * 7 + b"\7")
     found = list(iterator)
     assert [t.tid for t in found] == tids
     assert [r.data for t in found for r in t] == [b"elsewhere"] * 5
@@ -357,7 +357,9 @@ def test_iteration_is_a_snapshot_in_pages(cluster: Any, storage: Any) -> None:
     assert list(iterator) == []
 
 
-def test_restoring_in_bulk_survives_failovers(cluster: Any, storage: Any, registry: CollectorRegistry) -> None:
+def test_restoring_in_bulk_survives_failovers(
+    mock_cluster: Any, storage: Any, registry: CollectorRegistry
+) -> None:
     from ZODB.MappingStorage import MappingStorage
 
     source = MappingStorage()
@@ -367,20 +369,20 @@ def test_restoring_in_bulk_survives_failovers(cluster: Any, storage: Any, regist
     def progress(transactions: int, volume: int) -> None:
         steps.append(transactions)
         if transactions == 20:
-            cluster.nodes[1].lose_response_to = "commit"
+            mock_cluster.nodes[1].lose_response_to = "commit"
         if transactions == 90:
-            cluster.lead(2)
+            mock_cluster.lead(2)
 
     storage.copyTransactionsFrom(source, progress=progress)
-    assert [t for t, _ in cluster.log] == tids
+    assert [t for t, _ in mock_cluster.log] == tids
     assert steps == list(range(1, 201))
     assert storage.lastTransaction() == tids[-1]
     storage.copyTransactionsFrom(source)  # repeating the restore changes nothing
-    assert [t for t, _ in cluster.log] == tids
+    assert [t for t, _ in mock_cluster.log] == tids
 
 
 def test_bulk_restore_sends_nothing_after_a_transaction_that_was_lost_with_its_stream(
-    cluster: Any, storage: Any, monkeypatch: pytest.MonkeyPatch
+    mock_cluster: Any, storage: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The client reconnects to the leader before the restoring thread has noticed the loss."""
     from raftstorage.client.cluster.streams.session import Connection
@@ -395,10 +397,10 @@ def test_bulk_restore_sends_nothing_after_a_transaction_that_was_lost_with_its_s
 
     monkeypatch.setattr(Connection, "send", lose_the_fifth)
     storage.copyTransactionsFrom(source)
-    assert [t for t, _ in cluster.log] == tids
+    assert [t for t, _ in mock_cluster.log] == tids
 
 
-def test_restore_keeps_the_tid(cluster: Any, storage: Any) -> None:
+def test_restore_keeps_the_tid(mock_cluster: Any, storage: Any) -> None:
     transaction = TransactionMetaData("u", "d", {"k": 1})
     tid = (5).to_bytes(8)
     storage.tpc_begin(transaction, tid, "p")

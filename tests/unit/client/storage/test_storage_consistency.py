@@ -78,13 +78,13 @@ def test_concurrent_threads_share_one_query() -> None:
 
 
 def test_without_a_leader_transactions_begin_at_the_known_tid(
-    cluster: Any, registry: CollectorRegistry, monkeypatch: pytest.MonkeyPatch, wait_for: Callable[..., Any]
+    mock_cluster: Any, registry: CollectorRegistry, monkeypatch: pytest.MonkeyPatch, wait_for: Callable[..., Any]
 ) -> None:
-    storage = ClientStorage(cluster.addresses, registry=registry, consistency="latest", wait_timeout=60)
-    tid = cluster.commit_elsewhere(b"\0" * 7 + b"\1")
+    storage = ClientStorage(mock_cluster.addresses, registry=registry, consistency="latest", wait_timeout=60)
+    tid = mock_cluster.commit_elsewhere(b"\0" * 7 + b"\1")
     storage.sync()
     assert storage.lastTransaction() == tid
-    cluster.lead(0)
+    mock_cluster.lead(0)
     # Send the query before the short wait begins. A wait that ends earlier does not spare the next transactions.
     monkeypatch.setattr(storage.cluster._latest_tid_query, "_call_soon", run_in_loop)
     monkeypatch.setattr(latest_tid, "LATEST_TID_WAIT_SECONDS", 0.1)
@@ -95,11 +95,11 @@ def test_without_a_leader_transactions_begin_at_the_known_tid(
     for _ in range(10):  # only the first transaction waits
         storage.sync()
     assert storage.lastTransaction() == tid
-    cluster.lead(2)
+    mock_cluster.lead(2)
     wait_for(
         lambda: storage.cluster._latest_tid_query._timed_out.done, "the client to learn that there is a leader"
     )
-    tid = cluster.commit_elsewhere(b"\0" * 7 + b"\2")
+    tid = mock_cluster.commit_elsewhere(b"\0" * 7 + b"\2")
     storage.sync()
     assert storage.lastTransaction() == tid
     storage.close()

@@ -25,7 +25,7 @@ from ZODB.Connection import TransactionMetaData
 Z64 = b"\0" * 8
 
 
-def test_bad_input(cluster: Any, storage: Any, registry: CollectorRegistry) -> None:
+def test_bad_input(mock_cluster: Any, storage: Any, registry: CollectorRegistry) -> None:
     transaction = TransactionMetaData()
     storage.tpc_begin(transaction)
     oid = storage.new_oid()
@@ -52,7 +52,7 @@ def test_bad_input(cluster: Any, storage: Any, registry: CollectorRegistry) -> N
     storage.tpc_abort(transaction)
     with pytest.raises(E.Unsupported):
         storage.pack(0.0, None)
-    reader = ClientStorage(cluster.addresses, read_only=True, registry=registry, wait_timeout=5)
+    reader = ClientStorage(mock_cluster.addresses, read_only=True, registry=registry, wait_timeout=5)
     with pytest.raises(E.ReadOnlyError):
         reader.tpc_begin(TransactionMetaData())
     with pytest.raises(E.ReadOnlyError):
@@ -65,16 +65,16 @@ def test_bad_input(cluster: Any, storage: Any, registry: CollectorRegistry) -> N
         with pytest.raises(ValueError, match="address"):
             ClientStorage(wrong)
     with pytest.raises(ValueError, match="consistency"):
-        ClientStorage(cluster.addresses, consistency="eventual")  # type: ignore[arg-type]
+        ClientStorage(mock_cluster.addresses, consistency="eventual")  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize("refused", [True, False])
-def test_finish_without_a_vote_aborts_the_transaction(cluster: Any, storage: Any, refused: bool) -> None:
+def test_finish_without_a_vote_aborts_the_transaction(mock_cluster: Any, storage: Any, refused: bool) -> None:
     """Code that ignores a failed vote, such as a doctest, calls `tpc_finish` anyway."""
     current, other = TransactionMetaData(), TransactionMetaData()
     storage.tpc_begin(current)
     if refused:
-        cluster.fail_next["vote"].append(pb.TOO_LARGE)
+        mock_cluster.fail_next["vote"].append(pb.TOO_LARGE)
         with pytest.raises(rc.RecordTooLarge):
             storage.tpc_vote(current)
     with pytest.raises(E.StorageTransactionError):
@@ -93,24 +93,24 @@ def test_no_node_is_reachable(registry: CollectorRegistry, nobody: str) -> None:
     assert isinstance(caught.value, E.StorageError)
 
 
-def test_another_protocol_is_refused(cluster: Any, registry: CollectorRegistry) -> None:
-    for node in cluster.nodes.values():
+def test_another_protocol_is_refused(mock_cluster: Any, registry: CollectorRegistry) -> None:
+    for node in mock_cluster.nodes.values():
         node.protocol_range = (2, 3)
     with pytest.raises(rc.ProtocolMismatch, match="I speak"):
-        ClientStorage(cluster.addresses, wait_timeout=5, registry=registry)
+        ClientStorage(mock_cluster.addresses, wait_timeout=5, registry=registry)
 
 
 def test_incompatible_welcome_is_refused_with_both_version_ranges(
-    cluster: Any, registry: CollectorRegistry, monkeypatch: pytest.MonkeyPatch
+    mock_cluster: Any, registry: CollectorRegistry, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(replicas, "PROTOCOL", (1, 2))
-    for node in cluster.nodes.values():
+    for node in mock_cluster.nodes.values():
         node.protocol_range = (2, 3)
-    client = ClientStorage(cluster.addresses, wait_timeout=5, registry=registry)
+    client = ClientStorage(mock_cluster.addresses, wait_timeout=5, registry=registry)
     monkeypatch.setattr(replicas, "PROTOCOL", (1, 1))
     hello = run_in_loop(client.cluster._replicas.hello)
     assert (hello.min_protocol_version, hello.protocol_version) == (1, 1)
-    welcome = pb.Welcome(min_protocol_version=2, protocol_version=3, cluster_id=cluster.cluster_id)
+    welcome = pb.Welcome(min_protocol_version=2, protocol_version=3, cluster_id=mock_cluster.cluster_id)
     some = next(iter(client.cluster._replicas.connections.values()))
     with pytest.raises(rc.ProtocolMismatch, match=r":\d+ supports protocol 2 to 3, but this client supports 1$"):
         run_in_loop(lambda: client.cluster._replicas.on_connected(some, welcome))
@@ -119,27 +119,27 @@ def test_incompatible_welcome_is_refused_with_both_version_ranges(
 
 @pytest.mark.parametrize(("versions", "common"), [((1, 1), 1), ((1, 9), 3), ((2, 2), 2), ((3, 4), 3)])
 def test_highest_common_protocol_version_is_used(
-    cluster: Any,
+    mock_cluster: Any,
     registry: CollectorRegistry,
     monkeypatch: pytest.MonkeyPatch,
     versions: tuple[int, int],
     common: int,
 ) -> None:
     monkeypatch.setattr(replicas, "PROTOCOL", (1, 3))
-    for node in cluster.nodes.values():
+    for node in mock_cluster.nodes.values():
         node.protocol_range = versions
-    client = ClientStorage(cluster.addresses, wait_timeout=5, registry=registry)
+    client = ClientStorage(mock_cluster.addresses, wait_timeout=5, registry=registry)
     connected = [each for each in client.cluster._replicas.connections.values() if each.replica.connected]
     assert connected and {each.protocol for each in connected} == {common}
     client.close()
 
 
 def test_time_spent_waiting_for_the_commit_lock_counts_towards_the_timeout(
-    cluster: Any, storage: Any, monkeypatch: pytest.MonkeyPatch
+    mock_cluster: Any, storage: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(commit_module, "LEADER_CHECK_SECONDS", 0.2)
     storage.cluster.wait_timeout = 0.5
-    for node in cluster.nodes.values():
+    for node in mock_cluster.nodes.values():
         node.silent = True
     errors: list[str] = []
 
@@ -176,7 +176,7 @@ def test_time_spent_waiting_for_the_commit_lock_counts_towards_the_timeout(
     ]
 
 
-def test_a_node_that_is_about_to_join_changes_nothing(cluster: Any, storage: Any) -> None:
+def test_a_node_that_is_about_to_join_changes_nothing(mock_cluster: Any, storage: Any) -> None:
     """Such a node knows neither the members nor the feature level that blobs and large transactions require."""
     some = next(each for each in storage.cluster._replicas.connections.values() if each.replica.connected)
     before = pb.Welcome()
@@ -186,8 +186,8 @@ def test_a_node_that_is_about_to_join_changes_nothing(cluster: Any, storage: Any
     for leader in (pb.Leader(), catching_up):
         welcome = pb.Welcome(
             protocol_version=1,
-            cluster_id=cluster.cluster_id,
-            last_tid=cluster.last,
+            cluster_id=mock_cluster.cluster_id,
+            last_tid=mock_cluster.last,
             leader=leader,
             level=leader.level,
         )
@@ -196,11 +196,11 @@ def test_a_node_that_is_about_to_join_changes_nothing(cluster: Any, storage: Any
         assert storage.cluster.limits.leader.members
 
 
-def test_a_node_of_another_cluster_is_not_used(cluster: Any, storage: Any) -> None:
-    cluster.stop()
-    run_in_loop(lambda: setattr(cluster, "cluster_id", "cd" * 16))
-    for node_id in cluster.nodes:
-        cluster.restart(node_id)
+def test_a_node_of_another_cluster_is_not_used(mock_cluster: Any, storage: Any) -> None:
+    mock_cluster.stop()
+    run_in_loop(lambda: setattr(mock_cluster, "cluster_id", "cd" * 16))
+    for node_id in mock_cluster.nodes:
+        mock_cluster.restart(node_id)
     storage.cluster.wait_timeout = 1.0
     with pytest.raises(rc.ClientDisconnected):
         storage.load(b"\0" * 8)
@@ -218,10 +218,10 @@ TRAP = b"N0c%b\nspring\n(S'loaded'\ntR." % __name__.encode()
 
 
 @pytest.mark.parametrize("data", [TRAP, b"(" + TRAP[2:], b"(" + TRAP, b"changed"])
-def test_conflict_error_does_not_import_the_class(cluster: Any, storage: Any, data: bytes) -> None:
+def test_conflict_error_does_not_import_the_class(mock_cluster: Any, storage: Any, data: bytes) -> None:
     TRIGGERED.clear()
     oid = storage.new_oid()
-    cluster.commit_elsewhere(oid)
+    mock_cluster.commit_elsewhere(oid)
     transaction = TransactionMetaData()
     storage.tpc_begin(transaction)
     storage.store(oid, Z64, data, "", transaction)
@@ -232,15 +232,15 @@ def test_conflict_error_does_not_import_the_class(cluster: Any, storage: Any, da
     assert TRIGGERED == []
 
 
-def test_smallest_limit_of_all_nodes_applies(cluster: Any, storage: Any, wait_for: Any) -> None:
+def test_smallest_limit_of_all_nodes_applies(mock_cluster: Any, storage: Any, wait_for: Any) -> None:
     """An older node's limit applies while it is connected, because it may become the next leader."""
 
     def limit(size: int) -> None:
         wait_for(lambda: storage.cluster.limits.max_transaction_bytes == size, f"a limit of {size}")
 
-    cluster.stop(2)
-    cluster.nodes[2].largest = 1500
-    cluster.restart(2)
+    mock_cluster.stop(2)
+    mock_cluster.nodes[2].largest = 1500
+    mock_cluster.restart(2)
     limit(1500)
     transaction = TransactionMetaData()
     storage.tpc_begin(transaction)
@@ -248,19 +248,19 @@ def test_smallest_limit_of_all_nodes_applies(cluster: Any, storage: Any, wait_fo
     with pytest.raises(rc.RecordTooLarge, match="2000 bytes or more in 2 objects, the limit is 1500: "):
         storage.store(bytes(7) + b"2", Z64, b"x" * 1000, "", transaction)
     storage.tpc_abort(transaction)
-    cluster.stop(2)
+    mock_cluster.stop(2)
     limit(5000)
 
 
 @pytest.mark.parametrize("fate", ["closed", "database closed", "undeliverable invalidation"])
-def test_a_commit_does_not_raise_because_of_another_storage(cluster, wait_for, fate) -> None:
+def test_a_commit_does_not_raise_because_of_another_storage(mock_cluster, wait_for, fate) -> None:
     """After a commit, ZODB polls the storages of all open connections of the transaction manager."""
     manager = transaction.TransactionManager()
-    with closing(ZODB.DB(None)) as db, closing(ZODB.DB(storage := ClientStorage(cluster.addresses))) as other:
+    with closing(ZODB.DB(None)) as db, closing(ZODB.DB(storage := ClientStorage(mock_cluster.addresses))) as other:
         idle, connection = other.open(manager), db.open(manager)
         if fate == "undeliverable invalidation":
             storage.cluster.invalidations.sink = mock.Mock(side_effect=MemoryError)
-            cluster.commit_elsewhere(b"\0" * 7 + b"\1")
+            mock_cluster.commit_elsewhere(b"\0" * 7 + b"\1")
             wait_for(lambda: storage.cluster.invalidations._error, "the delivery to fail for good")
         else:
             (storage if fate == "closed" else other).close()
@@ -273,12 +273,12 @@ def test_a_commit_does_not_raise_because_of_another_storage(cluster, wait_for, f
 
 
 @pytest.mark.parametrize("closes", ["storage", "database"])
-def test_a_commit_does_not_raise_if_it_is_closed_after_the_response(cluster, closes) -> None:
+def test_a_commit_does_not_raise_if_it_is_closed_after_the_response(mock_cluster, closes) -> None:
     """The listener stands for a signal handler or another thread."""
-    db, manager = ZODB.DB(storage := ClientStorage(cluster.addresses)), transaction.TransactionManager()
+    db, manager = ZODB.DB(storage := ClientStorage(mock_cluster.addresses)), transaction.TransactionManager()
     (connection := db.open(manager)).root()["saved"] = True
     storage.cluster.invalidations.on_change = lambda tid, oids: (storage if closes == "storage" else db).close()
     manager.commit()
     assert storage.cluster.is_closed and not connection._registered_objects
-    with closing(ZODB.DB(ClientStorage(cluster.addresses))) as again, again.transaction() as reader:
+    with closing(ZODB.DB(ClientStorage(mock_cluster.addresses))) as again, again.transaction() as reader:
         assert reader.root()["saved"]

@@ -55,15 +55,15 @@ def value(storage: Any, oid: bytes) -> int:
 
 @pytest.mark.parametrize("with_data", [True, False])
 def test_conflicts_that_are_reported_one_at_a_time(
-    cluster: Any, storage: Any, monkeypatch: pytest.MonkeyPatch, with_data: bool
+    mock_cluster: Any, storage: Any, monkeypatch: pytest.MonkeyPatch, with_data: bool
 ) -> None:
-    cluster.max_transaction_bytes = 1 << 20
+    mock_cluster.max_transaction_bytes = 1 << 20
     storage.close()
-    storage = ClientStorage(cluster.addresses, cache_size=0)
+    storage = ClientStorage(mock_cluster.addresses, cache_size=0)
     oids = [storage.new_oid() for _ in range(MORE)]
     first = commit(storage, oids, z64, Sum(1))
     commit(storage, oids, first, Sum(3))
-    every = cluster._conflicts
+    every = mock_cluster._conflicts
 
     def one(transaction: pb.Transaction) -> list[pb.Failure]:
         found: list[pb.Failure] = every(transaction)[:1]
@@ -71,7 +71,7 @@ def test_conflicts_that_are_reported_one_at_a_time(
             failure.ClearField("data")
         return found
 
-    monkeypatch.setattr(cluster, "_conflicts", one)
+    monkeypatch.setattr(mock_cluster, "_conflicts", one)
     late = store(storage, oids, first, Sum(11))
     assert sorted(storage.tpc_vote(late)) == oids
     storage.tpc_finish(late)
@@ -80,24 +80,24 @@ def test_conflicts_that_are_reported_one_at_a_time(
 
 
 def test_client_gives_up_after_repeated_conflicts(
-    cluster: Any, storage: Any, monkeypatch: pytest.MonkeyPatch
+    mock_cluster: Any, storage: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (oid,) = oids = [storage.new_oid()]
     first = commit(storage, oids, z64, Sum(1))
     commit(storage, oids, first, Sum(2))
-    every, votes = cluster._conflicts, []
+    every, votes = mock_cluster._conflicts, []
 
     def faster(transaction: pb.Transaction) -> list[pb.Failure]:
         found: list[pb.Failure] = every(transaction)
         votes.append(found)
-        cluster._apply(pb.Transaction(records=[pb.NewRecord(oid=oid, data=zodb_pickle(Sum(3)))]), b"", tid())
+        mock_cluster._apply(pb.Transaction(records=[pb.NewRecord(oid=oid, data=zodb_pickle(Sum(3)))]), b"", tid())
         return found
 
     def tid() -> bytes:
-        following: bytes = cluster._next_tid()
+        following: bytes = mock_cluster._next_tid()
         return following
 
-    monkeypatch.setattr(cluster, "_conflicts", faster)
+    monkeypatch.setattr(mock_cluster, "_conflicts", faster)
     late = store(storage, oids, first, Sum(11))
     with pytest.raises(E.ConflictError) as caught:
         storage.tpc_vote(late)
@@ -106,12 +106,12 @@ def test_client_gives_up_after_repeated_conflicts(
 
 
 def test_a_record_that_was_deleted_cannot_be_resolved(
-    cluster: Any, storage: Any, monkeypatch: pytest.MonkeyPatch
+    mock_cluster: Any, storage: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     (oid,) = oids = [storage.new_oid()]
     first = commit(storage, oids, z64, Sum(1))
-    gone = cluster.commit_elsewhere(oid, data=b"")
-    run_in_loop(lambda: monkeypatch.setattr(cluster, "_load_serial", _missing))
+    gone = mock_cluster.commit_elsewhere(oid, data=b"")
+    run_in_loop(lambda: monkeypatch.setattr(mock_cluster, "_load_serial", _missing))
     late = store(storage, oids, first, Sum(11))
     with pytest.raises(E.ConflictError) as caught:
         storage.tpc_vote(late)

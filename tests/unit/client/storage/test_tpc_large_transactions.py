@@ -147,18 +147,18 @@ def storage_of(db_address: str, open_storage: Callable[..., ClientStorage]) -> C
 
 
 def test_a_copy_waits_until_a_new_cluster_supports_parts(
-    cluster: Any, storage: ClientStorage, monkeypatch: pytest.MonkeyPatch
+    mock_cluster: Any, storage: ClientStorage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     limits = storage.cluster.limits
     limits.level = limits.max_record_bytes = limits.max_transaction_bytes = 0
     received: list[int] = []
-    commit_it = cluster._commit
+    commit_it = mock_cluster._commit
     monkeypatch.setattr(
-        cluster, "_commit", lambda node, call: received.append(call.parts) or commit_it(node, call)
+        mock_cluster, "_commit", lambda node, call: received.append(call.parts) or commit_it(node, call)
     )
 
     def reaches(level: int) -> bool:
-        limits.level = cluster.level  # the mock cluster implements the requests of no higher level
+        limits.level = mock_cluster.level  # the mock cluster implements the requests of no higher level
         return bool(limits.level >= level)
 
     monkeypatch.setattr(storage.cluster, "supports_level", reaches)
@@ -169,18 +169,18 @@ def test_a_copy_waits_until_a_new_cluster_supports_parts(
 
 
 def test_cluster_starts_to_support_parts_while_a_large_transaction_is_in_flight(
-    cluster: Any, storage: ClientStorage, monkeypatch: pytest.MonkeyPatch
+    mock_cluster: Any, storage: ClientStorage, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A new cluster does this in its first seconds."""
-    vote = cluster._vote
+    vote = mock_cluster._vote
 
     def refuse_unsplit_votes(node: Any, call: pb.Vote) -> pb.Event:
         if call.parts:
             return vote(node, call)  # type: ignore[no-any-return]
-        node.publish(pb.Event(leader=cluster.leader_message()))
+        node.publish(pb.Event(leader=mock_cluster.leader_message()))
         return pb.Event(failure=pb.Failure(reason=pb.TOO_LARGE))
 
-    monkeypatch.setattr(cluster, "_vote", refuse_unsplit_votes)
+    monkeypatch.setattr(mock_cluster, "_vote", refuse_unsplit_votes)
     limits = storage.cluster.limits
     limits.level = limits.max_record_bytes = limits.max_transaction_bytes = 0
     data = {p64(number): (z64, b"x" * 600_000) for number in (1, 2)}

@@ -55,38 +55,40 @@ def left_open(cluster: Any, storage: ClientStorage) -> rc.CommitOutcomeUnknown:
     return caught.value
 
 
-def test_unknown_outcome_is_not_retried_automatically(cluster: Any, storage: ClientStorage) -> None:
-    unknown = left_open(cluster, storage)
+def test_unknown_outcome_is_not_retried_automatically(mock_cluster: Any, storage: ClientStorage) -> None:
+    unknown = left_open(mock_cluster, storage)
     assert not would_be_retried(unknown)
     assert not isinstance(unknown, rc.ClientDisconnected), (
         "ClientDisconnected would imply that nothing was committed"
     )
-    assert len(cluster.records[OID]) == 1
+    assert len(mock_cluster.records[OID]) == 1
 
 
 @pytest.mark.parametrize("reason", [pb.BUSY, pb.STORAGE_FULL, pb.NOT_LEADER])
-def test_outcome_stays_unknown_if_the_query_is_refused(cluster: Any, storage: ClientStorage, reason: int) -> None:
-    unknown = left_open(cluster, storage)
-    refuse(cluster, *[reason] * 1000)
+def test_outcome_stays_unknown_if_the_query_is_refused(
+    mock_cluster: Any, storage: ClientStorage, reason: int
+) -> None:
+    unknown = left_open(mock_cluster, storage)
+    refuse(mock_cluster, *[reason] * 1000)
     with short_commit_timeout(storage), pytest.raises(rc.CommitOutcomeUnknown) as caught:
         storage.commit_outcome(unknown)
-    run_in_loop(cluster.fail_next.clear)
-    assert storage.commit_outcome(caught.value) == cluster.last
-    assert len(cluster.records[OID]) == 1
+    run_in_loop(mock_cluster.fail_next.clear)
+    assert storage.commit_outcome(caught.value) == mock_cluster.last
+    assert len(mock_cluster.records[OID]) == 1
 
 
-def test_outcome_stays_unknown_if_no_node_is_reachable(cluster: Any, storage: ClientStorage) -> None:
-    unknown = left_open(cluster, storage)
-    cluster.stop()
+def test_outcome_stays_unknown_if_no_node_is_reachable(mock_cluster: Any, storage: ClientStorage) -> None:
+    unknown = left_open(mock_cluster, storage)
+    mock_cluster.stop()
     with short_commit_timeout(storage), pytest.raises(rc.CommitOutcomeUnknown) as caught:
         storage.commit_outcome(unknown)
     assert caught.value.transaction_id == unknown.transaction_id
 
 
 def test_commit_is_not_retried_if_earlier_invalidations_do_not_arrive(
-    cluster: Any, storage: ClientStorage
+    mock_cluster: Any, storage: ClientStorage
 ) -> None:
-    for node in cluster.nodes.values():
+    for node in mock_cluster.nodes.values():
         run_in_loop(lambda node=node: setattr(node, "held", []))
     transaction = voted(storage)
     callback_tids: list[bytes] = []
@@ -97,17 +99,17 @@ def test_commit_is_not_retried_if_earlier_invalidations_do_not_arrive(
         storage.tpc_finish(transaction, callback_tids.append)
     assert not would_be_retried(caught.value)
     assert callback_tids == [], "connections would begin at a tid whose predecessors are missing"
-    for node in cluster.nodes.values():
+    for node in mock_cluster.nodes.values():
         run_in_loop(node.release_held)
-    assert storage.commit_outcome(caught.value) == cluster.last
-    assert len(cluster.records[OID]) == 1
+    assert storage.commit_outcome(caught.value) == mock_cluster.last
+    assert len(mock_cluster.records[OID]) == 1
 
 
-def test_object_database_can_query_the_outcome(cluster: Any, storage: ClientStorage) -> None:
-    unknown = left_open(cluster, storage)
+def test_object_database_can_query_the_outcome(mock_cluster: Any, storage: ClientStorage) -> None:
+    unknown = left_open(mock_cluster, storage)
     db = rc.open(storage)
-    assert db.commit_outcome(unknown) == cluster.records[OID][0][0]
-    assert len(cluster.records[OID]) == 1
+    assert db.commit_outcome(unknown) == mock_cluster.records[OID][0][0]
+    assert len(mock_cluster.records[OID]) == 1
 
 
 @pytest.mark.integration

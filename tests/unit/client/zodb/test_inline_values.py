@@ -15,8 +15,8 @@ from raftstorage.client.zodb.inline_values import detach_inline_values
 
 @pytest.mark.parametrize("is_new", [True, False], ids=["new", "loaded"])
 @pytest.mark.parametrize("api", ["open", "zodb"])
-def test_collecting_an_old_dict_does_not_erase_attributes(cluster, api, is_new):
-    db = open_database("memory:") if api == "open" else ZODB.DB(ClientStorage(cluster.addresses))
+def test_collecting_an_old_dict_does_not_erase_attributes(mock_cluster, api, is_new):
+    db = open_database("memory:") if api == "open" else ZODB.DB(ClientStorage(mock_cluster.addresses))
     with closing(db), db.transaction() as connection:
         connection.root()["mapping"] = mapping = PersistentMapping(a=1)
         connection.transaction_manager.savepoint()
