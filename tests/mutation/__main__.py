@@ -10,7 +10,7 @@ A mutant has one mistake, such as a wrong comparison or a missing call, in a mod
 up to 60 seconds of tests, without simulations and end-to-end tests, which are too slow. Running requires Linux.
 In the second draw with `--seed 97`, the tests caught 45 of the 55 mistakes that change behaviour (82%).
 
-A survivor needs a test, or a model-labelled reason in tests/mutation/reasons/AREA.toml why it breaks no guarantee.
+A survivor needs a test, or a model-labelled reason in tests/mutation/reasons why it breaks no guarantee.
 To see that a new test kills it:
 
     python -m tests.mutation run build/first --only ID --tests tests/unit/FILE.py::TEST
@@ -23,6 +23,7 @@ from __future__ import annotations
 import argparse
 import signal
 import sys
+from dataclasses import replace
 from pathlib import Path
 
 from tests.mutation.areas import ROOT, SAFETY_AREAS
@@ -31,7 +32,7 @@ from tests.mutation.campaign import Campaign, DrawnMutant, load_reasons, print_r
 from tests.mutation.guards import GUARD_KINDS, GUARDED_MODULES
 from tests.mutation.mutants import KINDS, find_sites
 from tests.mutation.sandbox import open_sandbox
-from tests.mutation.trial import try_nearest_tests, try_tests
+from tests.mutation.trial import DEFAULT_BUDGET_SECONDS, try_nearest_tests, try_tests
 
 
 def parse_arguments() -> argparse.Namespace:
@@ -67,8 +68,11 @@ def parse_arguments() -> argparse.Namespace:
     again = run.add_mutually_exclusive_group()
     again.add_argument("--only", nargs="+", metavar="ID", help="try these mutants, even if they have a verdict")
     again.add_argument("--survivors", action="store_true", help="try the survivors that have no reason again")
-    run.add_argument("--tests", nargs="+", help="run these files or tests instead, and record no verdict")
+    run.add_argument("--tests", nargs="+", help="run these files or tests instead, and record only a kill")
     for command in (guards, run):
+        command.add_argument(
+            "--seconds", type=float, default=DEFAULT_BUDGET_SECONDS, help="of tests for each mutant (default: 60)"
+        )
         command.add_argument(
             "--baseline", type=Path, help="the baseline's cache (default: `baseline` beside the directory)"
         )
@@ -107,16 +111,23 @@ def run_mutants(campaign: Campaign, options: argparse.Namespace) -> None:
         for area in SAFETY_AREAS:
             in_area = [drawn for drawn in selected if drawn.area == area.name]
             nearest = baseline.load(area.campaign_tests) if in_area and not options.tests else []
+            mutants = {
+                mutant.id: mutant
+                for module in {drawn.module for drawn in in_area}
+                for site in find_sites(module, (sandbox.root / module).read_bytes())
+                for mutant in site
+            }
             for drawn in in_area:
-                sites = find_sites(drawn.module, (sandbox.root / drawn.module).read_bytes())
-                mutant = next((each for site in sites for each in site if each.id == drawn.id), None)
-                if mutant is None:
+                if (mutant := mutants.get(drawn.id)) is None:
                     print(f"{drawn}: not tried, because its statement has changed since the draw")
                     continue
                 if options.tests:
                     verdict = try_tests(sandbox, mutant, [options.tests], {})
                 else:
-                    verdict = try_nearest_tests(sandbox, mutant, nearest)
+                    verdict = try_nearest_tests(
+                        sandbox, replace(mutant, kind=drawn.kind), nearest, options.seconds
+                    )
+                if not options.tests or verdict.outcome != "survived":
                     campaign.record(drawn, verdict)
                 print(f"{drawn}: {verdict.outcome}: {verdict.detail}")
 

@@ -18,6 +18,8 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from tests.mutation.decisions import PROBE_FUNCTIONS, PROBED_KINDS, DecisionProbes
+from tests.mutation.guards import find_guard_group, find_guards
 from tests.mutation.mutants import digest, list_functions, list_statements
 from tests.mutation.sandbox import Result, Sandbox
 from tests.mutation.scopes import Function
@@ -30,6 +32,8 @@ import mmap
 with open({path!r}, "r+b") as file:
     reached = mmap.mmap(file.fileno(), 0)
 """
+#: A statement's module, function key and index, or a guard's id.
+Probe = tuple[str, str, int] | str
 
 
 @dataclass(frozen=True)
@@ -38,6 +42,8 @@ class PassingTest:
     seconds: float
     #: For each module and each function's key, a bit for every statement that the test reached.
     reached: dict[str, dict[str, int]]
+    #: The ids of the guards that decided something during the test.
+    decided: Sequence[str] = ()
 
 
 def make_key(name: str, function: Function) -> str:
@@ -53,11 +59,15 @@ class _ProbeInserter(ast.NodeTransformer):
         if isinstance(node, ast.expr) or (isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant)):
             return node  # a docstring must stay first
         self.generic_visit(node)
-        return [*ast.parse(f"_reached[{self._numbers[node]}] = 1").body, node] if node in self._numbers else node
+        return (
+            [*ast.parse(f"_probes.reached[{self._numbers[node]}] = 1").body, node]
+            if node in self._numbers
+            else node
+        )
 
 
-def _insert_probes(module: str, source: bytes, probes: list[tuple[str, str, int]]) -> bytes:
-    """Return the source with probes, and append the module, function key and index of each to `probes`."""
+def _insert_probes(module: str, source: bytes, probes: list[Probe]) -> bytes:
+    """Return the source with probes, and append each of them to `probes`."""
     tree = ast.parse(source)
     numbers = {}
     for name, function in list_functions(tree):
@@ -65,11 +75,30 @@ def _insert_probes(module: str, source: bytes, probes: list[tuple[str, str, int]
         for index, statement in enumerate(list_statements(function)):
             numbers[statement] = len(probes)
             probes.append((module, key, index))
+    if find_guard_group(module):
+        decisions = DecisionProbes(tree, source)
+        for guard in find_guards(module, source):
+            if guard.kind in PROBED_KINDS:
+                decisions.add(guard, len(probes))
+                probes.append(guard.id)
+        decisions.visit(tree)
     _ProbeInserter(numbers).visit(tree)
     position = int(ast.get_docstring(tree) is not None)
     position += sum(isinstance(node, ast.ImportFrom) and node.module == "__future__" for node in tree.body)
-    tree.body[position:position] = ast.parse("from raftstorage._probes import reached as _reached").body
+    tree.body[position:position] = ast.parse("import raftstorage._probes as _probes").body
     return ast.unparse(tree).encode()
+
+
+def _describe_test(result: Result, probes: list[Probe]) -> PassingTest:
+    reached: dict[str, dict[str, int]] = defaultdict(lambda: defaultdict(int))
+    decided = []
+    for number in result.probes:
+        match probes[number]:
+            case module, key, index:
+                reached[module][key] |= 1 << index
+            case guard:
+                decided.append(guard)
+    return PassingTest(result.test, result.seconds, reached, decided)
 
 
 class Baseline:
@@ -80,7 +109,7 @@ class Baseline:
         self._modules = list(modules)
 
     def _locate(self, file: str) -> Path:
-        version = digest((self._sandbox.root / file).read_bytes())
+        version = digest((self._sandbox.root / file).read_bytes(), PROBE_FUNCTIONS)
         return self._cache / f"{file.removesuffix('.py').replace('/', '.')}-{version}.json.gz"
 
     def load(self, files: Sequence[str]) -> list[PassingTest]:
@@ -93,14 +122,14 @@ class Baseline:
         if not (missing := [file for file in files if not self._locate(file).exists()]):
             return
         sandbox = self._sandbox
-        probes: list[tuple[str, str, int]] = []
+        probes: list[Probe] = []
         sources = {
             name: _insert_probes(name, (sandbox.root / name).read_bytes(), probes) for name in self._modules
         }
         path = sandbox.package / "_probes.bin"
         path.write_bytes(bytes(len(probes)))
         path.chmod(0o666)
-        (sandbox.package / "_probes.py").write_text(PROBES_MODULE.format(path=str(path)))
+        (sandbox.package / "_probes.py").write_text(PROBES_MODULE.format(path=str(path)) + PROBE_FUNCTIONS)
         with path.open("r+b") as shared, mmap.mmap(shared.fileno(), 0) as reached, sandbox.replace(sources):
 
             def take_probes() -> list[int]:
@@ -114,7 +143,7 @@ class Baseline:
                 )
                 self._save(batch, results, probes)
 
-    def _save(self, files: list[str], results: list[Result], probes: list[tuple[str, str, int]]) -> None:
+    def _save(self, files: list[str], results: list[Result], probes: list[Probe]) -> None:
         """Save the files up to the last one that ran. A test that hangs or crashes ends a run early."""
         if not results[-1].test:
             if "no tests ran" not in results[-1].message and "deselected" not in results[-1].message:
@@ -126,10 +155,7 @@ class Baseline:
             tests = []
             for result in (result for result in results if result.test.startswith(f"{file}::")):
                 if result.outcome == "passed":
-                    reached: dict[str, dict[str, int]] = defaultdict(lambda: defaultdict(int))
-                    for module, key, index in map(probes.__getitem__, result.probes):
-                        reached[module][key] |= 1 << index
-                    tests.append(vars(PassingTest(result.test, result.seconds, reached)))
+                    tests.append(vars(_describe_test(result, probes)))
                 elif result.outcome != "skipped":
                     print(f"not used, {result.outcome} without a mutant: {result.test} {result.message[:120]!r}")
             partial = self._cache / f"{os.getpid()}.partial"

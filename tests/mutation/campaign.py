@@ -98,13 +98,14 @@ class Campaign:
 
 
 def load_reasons() -> dict[str, str]:
-    """Return the kind of reason of each explained mutant."""
+    """Return the kind of reason of each explained mutant. See reasons/README.md for the format."""
     kinds = {}
     for path in REASONS.glob("*.toml"):
         for kind, reasons in tomllib.loads(path.read_text()).items():
             if kind not in KINDS_OF_REASON:
                 raise ValueError(f"{path} has the unknown table [{kind}]: use one of {KINDS_OF_REASON}")
-            kinds |= dict.fromkeys(reasons, kind)
+            for key, reason in reasons.items():
+                kinds |= dict.fromkeys(reason["ids"].split() if isinstance(reason, dict) else [key], kind)
     return kinds
 
 

@@ -1,12 +1,15 @@
 """Which mutants count as guards, and which guards count as changed."""
 
+import ast
 import subprocess
 import textwrap
 from fnmatch import fnmatch
+from types import ModuleType
 
 import pytest
 
 from tests.mutation.areas import SAFETY_AREAS, list_product_files
+from tests.mutation.decisions import PROBE_FUNCTIONS, DecisionProbes
 from tests.mutation.guards import GUARDED_MODULES, find_changed_guards, find_guards
 
 
@@ -36,6 +39,37 @@ def make_module(body):
 def test_each_guard_is_weakened_once(body, expected):
     guards = find_guards("sample.py", make_module(body))
     assert sorted(f"{guard.kind} {guard.replacement}" for guard in guards) == sorted(expected)
+
+
+@pytest.mark.parametrize(
+    ("body", "arguments", "result", "deciding"),
+    [
+        ("return a <= b < c", (1, 2, 3), True, []),
+        ("return a <= b < c", (2, 2, 3), True, ["(a < b < c)"]),
+        ("return a <= b < c", (1, 2, 2), False, ["(a <= b <= c)"]),
+        ("return a or b or c", (0, 0, False), False, []),
+        ("return a or b or c", (0, 5, 6), 5, ["(a or c)"]),
+        ("return a or []", (None, 0, 0), [], ["(a)"]),
+        ("return a and b", (0, 1, 0), 0, ["(b)"]),
+        ("if a > b: return c", (1, 2, 3), None, []),
+        ("if a > b: return c", (2, 1, 3), 3, ["False"]),
+        ("if d := a: return d", (4, 0, 0), 4, ["(((d := a)) and False)"]),
+    ],
+)
+def test_probes_record_the_deciding_guards_and_change_no_result(body, arguments, result, deciding):
+    source = make_module(body)
+    tree, guards = ast.parse(source), find_guards("sample.py", source)
+    inserter = DecisionProbes(tree, source)
+    for number, guard in enumerate(guards):
+        inserter.add(guard, number)
+    probes = ModuleType("probes")
+    probes.reached = {}
+    exec(PROBE_FUNCTIONS, vars(probes))  # noqa: S102
+    module = {"_probes": probes}
+    exec(ast.unparse(inserter.visit(tree)), module)  # noqa: S102
+
+    assert module["run"](*arguments) == result
+    assert [guards[number].replacement for number in probes.reached] == deciding
 
 
 def test_only_new_and_edited_guards_have_changed(tmp_path):

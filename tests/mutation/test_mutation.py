@@ -70,7 +70,7 @@ class MockLimits:  # short only for the mutant, so that a busy machine cannot ma
 with sandbox.open_sandbox(project) as box:
     tests = baseline.Baseline(project / "cache", box, [module]).load([file])
     texts = ("(2 * votes >= voters)", "(number - number)", "True")
-    verdicts = [trial.try_nearest_tests(box, by_text[text], tests) for text in texts]
+    verdicts = [trial.try_nearest_tests(box, by_text[text], tests, 60) for text in texts]
     verdicts.append(trial.try_tests(box, by_text["(number - number)"], [[f"{file}::test_always_fails"]], {}))
     verdicts.append(trial.try_tests(box, by_text["False"], [[f"{file}::test_waits"]], MockLimits()))
 print(json.dumps([[f"{each.outcome}: {each.detail}" for each in verdicts], len(psutil.Process().children())]))
@@ -91,7 +91,7 @@ def test_verdicts_are_real_and_leave_nothing_behind(tmp_path, monkeypatch):
     (killed, weak, unreached, broken, hung), processes = json.loads(output.splitlines()[-1])
     assert killed.startswith("killed: test_sample.py::test_in_a_subprocess")
     assert weak.startswith("survived: 1 tests passed; 1 reach it")
-    assert unreached == "survived: no nearest test reaches it"
+    assert unreached == "survived: no nearest test reaches it, or lets it decide"
     assert broken.startswith("survived: 0 tests passed; test_sample.py::test_always_fails failed without")
     assert hung == "hung: test_sample.py::test_waits"
     assert processes == 0

@@ -8,12 +8,15 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from tests.mutation.baseline import PassingTest, make_key
+from tests.mutation.decisions import PROBED_KINDS
 from tests.mutation.mutants import TABLE, Mutant, list_functions
 from tests.mutation.sandbox import Result, Sandbox
 
-#: Each run of pytest takes the best tests until their baseline times add up to its figure here. The early runs are
-#: small, so that they collect few files. The last figure is a mutant's budget.
-RUN_END_SECONDS = (1.0, 8.0, 60.0)
+#: The sum of the baseline times of a mutant's tests.
+DEFAULT_BUDGET_SECONDS = 60.0
+#: Each run of pytest takes the best tests until this share of the budget is spent. The early runs are small, so
+#: that they collect few files.
+RUN_END_SHARES = (0.02, 0.15, 1.0)
 #: A test hangs after this many seconds, plus this multiple of its baseline time.
 HANG_SECONDS, HANG_FACTOR = 15.0, 5
 #: What a test costs in addition to its own time.
@@ -31,12 +34,17 @@ class Verdict:
 
 
 def rank_tests(mutant: Mutant, source: bytes, tests: Iterable[PassingTest]) -> list[PassingTest]:
-    """Return the tests that reach the mutant, the cheapest and most specific first."""
+    """Return the tests that reach the mutant, the cheapest and most specific first.
+
+    For a guard, these are only the tests in which the guard decides.
+    """
     function = dict(list_functions(ast.parse(source))).get(mutant.function)
     key = make_key(mutant.function, function) if function else TABLE
 
     def is_reaching(test: PassingTest) -> bool:
         functions = test.reached.get(mutant.module, {})
+        if key in functions and mutant.kind in PROBED_KINDS:
+            return mutant.id in test.decided
         if key in functions:
             return bool(functions[key] >> mutant.statement & 1)
         # If the function has changed since the baseline, any test that called it may reach the statement.
@@ -50,19 +58,19 @@ def rank_tests(mutant: Mutant, source: bytes, tests: Iterable[PassingTest]) -> l
     return sorted(filter(is_reaching, tests), key=estimate_cost)
 
 
-def plan_runs(ranked: Sequence[PassingTest]) -> Iterator[list[str]]:
+def plan_runs(ranked: Sequence[PassingTest], budget: float = DEFAULT_BUDGET_SECONDS) -> Iterator[list[str]]:
     """Split the tests that fit the budget into runs. The last run starts with the sweeps.
 
     A file's tests stay together, since they share fixtures.
     """
     spent = 0.0
-    for end in RUN_END_SECONDS:
-        if end == RUN_END_SECONDS[-1]:
+    for share in RUN_END_SHARES:
+        if share == RUN_END_SHARES[-1]:
             ranked = sorted(ranked, key=lambda test: not test.id.partition("::")[0].endswith(SWEEP_SUFFIX))
         files: dict[str, list[str]] = {}
         postponed = []
         for test in ranked:
-            if spent + test.seconds + OVERHEAD_SECONDS <= end:
+            if spent + test.seconds + OVERHEAD_SECONDS <= share * budget:
                 spent += test.seconds + OVERHEAD_SECONDS
                 files.setdefault(test.id.partition("::")[0], []).append(test.id)
             else:
@@ -72,12 +80,12 @@ def plan_runs(ranked: Sequence[PassingTest]) -> Iterator[list[str]]:
             yield [test for tests in files.values() for test in tests]
 
 
-def try_nearest_tests(sandbox: Sandbox, mutant: Mutant, tests: Iterable[PassingTest]) -> Verdict:
+def try_nearest_tests(sandbox: Sandbox, mutant: Mutant, tests: Iterable[PassingTest], budget: float) -> Verdict:
     ranked = rank_tests(mutant, (sandbox.root / mutant.module).read_bytes(), tests)
     if not ranked:
-        return Verdict("survived", "no nearest test reaches it")
+        return Verdict("survived", "no nearest test reaches it, or lets it decide")
     limits = {test.id: HANG_SECONDS + HANG_FACTOR * test.seconds for test in ranked}
-    verdict = try_tests(sandbox, mutant, plan_runs(ranked), limits)
+    verdict = try_tests(sandbox, mutant, plan_runs(ranked, budget), limits)
     if verdict.outcome == "survived":
         return Verdict("survived", f"{verdict.detail}; {len(ranked)} reach it, such as {ranked[0].id}")
     return verdict
