@@ -11,7 +11,7 @@ from typing import NamedTuple
 from raftstorage.proto import admin_pb2 as pb
 from raftstorage.proto.util.text import format_duration, format_size
 
-from .databases import DatabaseSummary, has_names, summarize_databases
+from .databases import DatabaseSummary, summarize_databases
 from .finding import Finding
 from .findings import Health, assess_health, diagnose
 from .status import (
@@ -61,6 +61,7 @@ COLUMNS = (
     Column("clients"),
     Column("free", "GiB"),
     Column("up"),
+    Column("version"),
 )
 DATABASE_COLUMNS = (
     Column("database", is_number=False),
@@ -124,7 +125,7 @@ class Overview:
     #: The first characters of the cluster id. Empty if no node responds.
     cluster: str = ""
     columns: tuple[Column, ...] = COLUMNS
-    #: The cells of each database. Empty if the cluster has only its default database.
+    #: The cells of each database that the caller may read. Nodes before 0.2.0 report no databases.
     databases: Sequence[list[str]] = ()
     database_columns: tuple[Column, ...] = DATABASE_COLUMNS
     #: The cells of each upkeep job.
@@ -146,7 +147,6 @@ def build_overview(statuses: Sequence[NodeStatus], now: float) -> Overview:
     def node_id(status: NodeStatus) -> int:
         return status.reply.node_id if status.reply is not None else status.node_id or ids.get(status.address, 0)
 
-    databases = summarize_databases(statuses)
     return Overview(
         health=assess_health(statuses),
         title=f"node {leader.node_id} leads, term {leader.term}" if leader is not None else "no leader",
@@ -157,7 +157,7 @@ def build_overview(statuses: Sequence[NodeStatus], now: float) -> Overview:
         events=_merge_events(statuses, now),
         commits=commits,
         cluster=(leader or replies[0]).cluster_id[:SHORT_ID_LENGTH] if replies else "",
-        databases=[format_database(each) for each in databases] if has_names(databases) else [],
+        databases=[format_database(each) for each in summarize_databases(statuses)],
         jobs=format_jobs(statuses),
         notices=list_notices(statuses),
         timeline=find_common_timeline(statuses),
@@ -234,6 +234,7 @@ def _build_row(node_id: int, status: NodeStatus, leader: pb.StatusReply | None) 
             str(reply.sessions),
             f"{reply.disk_free_bytes / (1 << 30):,.1f}",
             format_duration(reply.uptime_seconds),
+            reply.version or NO_VALUE,
         ],
         "leader" if reply is leader else "",
     )

@@ -5,6 +5,7 @@ The tests share one cluster, which has no majority at the end.
 
 from __future__ import annotations
 
+import json
 import os
 import pty
 import re
@@ -16,6 +17,7 @@ from typing import Any
 
 import pytest
 from raftstorage.ops.local import LocalCluster
+from raftstorage.proto import SOFTWARE_VERSION
 
 from tests.support.browser import CHROMIUM, Browser
 from tests.support.commands import run_command
@@ -86,23 +88,25 @@ def test_page_updates_automatically_when_nodes_fail(
         assert browser.run("document.documentElement.scrollWidth") == 360, (
             "the page is wider than a phone's screen"
         )
-        for element in ("region", "a"):
+        for element in ("region", "region", "a"):
             browser.press("Tab", 9)
             assert browser.run("document.activeElement.role || document.activeElement.localName") == element
-        assert browser.run("document.getElementById('databases-section').hidden")
+        assert browser.run("document.body.innerText").startswith("RaftStorage\n")
+        assert [cells[-1] for cells in browser.run(ROWS.format("#nodes"))] == [SOFTWARE_VERSION] * 3
+        ((name, _, size, *_),) = browser.run(ROWS.format("#databases"))
+        assert name == "1 (default)" and size.endswith("B")
         assert (
             run_command("database", "create", "shop", "--addresses", cluster.addresses, timeout=60).returncode == 0
         )
-        wait_for(lambda: browser.run(ROWS.format("#databases")), "the table of databases", SECONDS)
+        wait_for(lambda: len(browser.run(ROWS.format("#databases"))) == 2, "the new database", SECONDS)
         assert [cells[0] for cells in browser.run(ROWS.format("#databases"))] == ["1 (default)", "shop"]
         assert browser.run("document.documentElement.scrollWidth") == 360, (
             "the page is wider than a phone's screen"
         )
         markup = "<img src=x onerror=alert(1)>"
-        browser.run(
-            f"render({{...last, title: '{markup}', findings: [{{text: '{markup}', advice: '{markup}'}}]}})"
-        )
-        assert browser.run("document.images.length") == 0
+        texts = {"title": markup, "findings": [{"text": markup, "advice": markup}]}
+        tables = {"rows": [{"cells": [markup]}], "databases": [[markup]]}
+        assert browser.run(f"render({{...last, ...{json.dumps(texts | tables)}}}); document.images.length") == 0
         assert browser.errors == []
 
         dead = cluster.leader(timeout=SECONDS)

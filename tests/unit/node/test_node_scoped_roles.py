@@ -20,8 +20,8 @@ from raftstorage.client.cluster.calls import admin
 from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.node.service.requests import REQUESTS
 from raftstorage.ops.cli import app
+from raftstorage.proto import SOFTWARE_VERSION, storage_pb2, storage_pb2_grpc
 from raftstorage.proto import admin_pb2 as pb
-from raftstorage.proto import storage_pb2, storage_pb2_grpc
 from raftstorage.proto.addresses import FallbackName
 from raftstorage.proto.auth import REQUEST_ROLES, RPC_ROLES, has_role, new_token
 from raftstorage.proto.tids import MAX_TID, Z64
@@ -127,6 +127,25 @@ def test_a_denied_caller_is_told_so_and_is_logged_once(
     # A command first asks the node to identify itself, which is denied to a caller without any role.
     assert len(records) == len({each.message for each in records}) == (1 if roles else 2)
     assert all(vars(each)["by"] == name and "role" in each.message for each in records)
+
+
+def test_top_shows_the_versions_and_sizes_that_a_role_may_see(
+    secured: Secured, hosting: Hosting, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setenv(TLS_VARIABLE, "")  # set by the option
+    visible_databases = {
+        **{role: ["1", RIVAL, "shop"] for role in ("reader", "writer", "operator")},
+        "reader/1": ["1"],
+        "reader/shop": ["shop"],
+        "writer/shop reader/1": ["1", "shop"],
+        "": [],
+    }
+    for roles, names in visible_databases.items():
+        tls = secured.issue(*roles.split())
+        output = CliRunner().invoke(app, ["top", secured.nodes.addresses, "--tls", str(tls)]).output
+        assert re.findall(r"^(\w+) (?:\(default\))? +\d+ +[\d.]+ \w*B ", output, re.MULTILINE) == names, roles
+        assert (SOFTWARE_VERSION in output) == bool(roles)
+        assert (RIVAL in output) == (RIVAL in names)
 
 
 def test_the_certificate_that_expires_first_is_exported_while_its_client_is_connected(

@@ -30,6 +30,7 @@ def make_status(
         node_id=node_id, role=role, leader_id=leader, term=7, activity=activity, uptime_seconds=90, sessions=2
     )
     reply.disk_free_bytes = 3 << 30
+    reply.version = "0.10.0"
     for peer in {1, 2, 3} - {node_id}:
         peer_status = reply.peers.add(node_id=peer, address=f"10.0.0.{peer}:7441", connected=True)
         if role == "leader":
@@ -66,9 +67,9 @@ def test_statistics_and_rows_of_a_healthy_cluster() -> None:
     ]
     assert seen.commits == [0, 0, 5, 5, 5, 5, 5], "the longest series is used"
     assert [row.cells for row in seen.rows] == [
-        ["1", "10.0.0.1:7441", "leader", "–", "–", "100", "1.5", "3.0", "2", "3.0", "90 s"],  # noqa: RUF001
-        ["2", "10.0.0.2:7441", "follower", "0.2", "1,234", "100", "1.5", "3.0", "2", "3.0", "90 s"],
-        ["3", "10.0.0.3:7441", "follower", "0.2", "1,234", "100", "1.5", "3.0", "2", "3.0", "90 s"],
+        ["1", "10.0.0.1:7441", "leader", "–", "–", "100", "1.5", "3.0", "2", "3.0", "90 s", "0.10.0"],  # noqa: RUF001
+        ["2", "10.0.0.2:7441", "follower", "0.2", "1,234", "100", "1.5", "3.0", "2", "3.0", "90 s", "0.10.0"],
+        ["3", "10.0.0.3:7441", "follower", "0.2", "1,234", "100", "1.5", "3.0", "2", "3.0", "90 s", "0.10.0"],
     ]
     assert [row.state for row in seen.rows] == ["leader", "", ""]
 

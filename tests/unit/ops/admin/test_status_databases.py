@@ -45,7 +45,21 @@ def test_the_table_counts_a_client_once_and_no_site_as_a_backup() -> None:
             ["1 (default)", "0", "0 B", NO_VALUE, "never", "0", NO_VALUE],
             ["shop", "1,200", "2.0 KiB", NO_VALUE, "10 min ago", "3", "2 h"],
         ]
-    assert build_overview([node("leader", DEFAULT)], NOW).databases == []
+
+
+def test_the_console_shows_the_versions_and_sizes_that_nodes_report() -> None:
+    only = pb.DatabaseStatus(name="1", objects=5, bytes=1024, offloaded_bytes=2048)
+    current = node("leader", only, version="0.10.0")
+    for status, version, databases in (
+        (current, "0.10.0", [["1 (default)", "5", "3.0 KiB"]]),
+        (_redact(current), "0.10.0", [["1 (default)", "5", "3.0 KiB"]]),
+        (node("leader", version="0.1.0"), "0.1.0", []),
+        (node("leader"), NO_VALUE, []),
+        (NodeStatus("db1:7441", None, "refused"), NO_VALUE, []),
+    ):
+        overview = build_overview([status], NOW)
+        assert overview.rows[0].cells[-1] == version
+        assert [cells[:3] for cells in overview.databases] == databases
 
 
 def test_a_finding_names_its_database_also_in_the_advice() -> None:

@@ -67,7 +67,7 @@ def test_a_narrow_terminal_drops_whole_columns() -> None:
     reply = pb.StatusReply(node_id=1, role="leader", leader_id=1, term=3, uptime_seconds=100)
     reply.activity.commits[:] = [0, 0]
     seen = build_overview([NodeStatus(name, reply)], 0.0)
-    for width, last in ((160, "up"), (80, "up"), (50, "loads")):
+    for width, last in ((160, "version"), (80, "up"), (50, "loads")):
         terminal = Console(file=StringIO(), width=width)
         terminal.print(_render_frame(seen, terminal, 9))
         text = cast("StringIO", terminal.file).getvalue()
