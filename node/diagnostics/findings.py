@@ -36,6 +36,7 @@ from .status import (
     has_quorum,
     is_voter,
     list_replies,
+    list_versions,
     list_voters,
 )
 from .zone_findings import check_leader_zone
@@ -488,7 +489,7 @@ def _check_nodes(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
         yield Finding("the voters' clocks differ by more than a minute", advice)
     yield from _check_certificates(statuses)
     yield from _check_future_timestamp(statuses)
-    versions = sorted({reply.version for reply in list_replies(statuses)})
+    versions = list_versions(statuses)
     if len(versions) > 1:
         yield Finding(
             f"nodes run versions {', '.join(versions)}",

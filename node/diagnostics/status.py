@@ -5,6 +5,7 @@ This module does no I/O.
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 
@@ -58,6 +59,12 @@ class NodeStatus:
 
 def list_replies(statuses: Sequence[NodeStatus]) -> list[pb.StatusReply]:
     return [status.reply for status in statuses if status.reply is not None]
+
+
+def list_versions(statuses: Sequence[NodeStatus]) -> list[str]:
+    """Return the distinct software versions that the nodes report, oldest first."""
+    versions = {reply.version for reply in list_replies(statuses) if reply.version}
+    return sorted(versions, key=lambda version: ([int(each) for each in re.findall(r"\d+", version)], version))
 
 
 def cluster_time(reply: pb.StatusReply) -> float:

@@ -23,6 +23,7 @@ from raftstorage.node.diagnostics.status import (
     find_common_timeline,
     is_denied,
     leader_of,
+    list_versions,
 )
 from raftstorage.node.diagnostics.upkeep import list_notices
 from raftstorage.ops.admin.polling import iter_peers
@@ -48,7 +49,7 @@ def print_status_table(statuses: Sequence[NodeStatus], console: Console) -> None
     timeline = find_common_timeline(statuses)
     title = "RaftStorage cluster" + (f", timeline {timeline}" if timeline else "")
     replies = [status.reply for status in statuses if status.reply is not None]
-    if versions := sorted({reply.version for reply in replies if reply.version}):
+    if versions := list_versions(statuses):
         title += f", version {' and '.join(versions)}"
     if name := next((reply.database for reply in replies if not is_default_name(reply.database)), ""):
         title += f", database {name}"

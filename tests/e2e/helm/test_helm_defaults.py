@@ -53,7 +53,7 @@ def test_a_scheduled_backup_declares_its_longest_interval(helm: str, schedule: s
     assert rule["for"] == f"{seconds + HOUR}s"
 
 
-@pytest.mark.parametrize(("tag", "has_option"), [("", True), ("0.3.0", True), ("0.2.0", False)])
+@pytest.mark.parametrize(("tag", "has_option"), [("", True), ("0.10.0", True), ("0.3.0", True), ("0.2.0", False)])
 def test_backups_and_verifications_cover_all_databases(helm: str, tag: str, has_option: bool) -> None:
     manifests = parse(template(helm, [*BACKUP, f"image.tag={tag}"]))
     for task in ("backup", "verify"):
@@ -152,6 +152,12 @@ def test_the_toolbox_of_an_old_image_gets_the_variables_that_it_knows(helm: str)
     (container,) = json.loads(data["pod"])["spec"]["containers"]
     variables = {each["name"]: each["value"] for each in container["env"]}
     assert (variables["AWS_REGION"], variables["SSL_CERT_FILE"]) == ("here", "/backup-store/ca.crt")
+
+
+def test_an_image_with_a_two_digit_version_is_not_treated_as_old(helm: str) -> None:
+    values = [*BACKUP, "blobStore.url=s3://blobs/new", "blobStore.env.AWS_REGION=here", "image.tag=0.10.0"]
+    toolbox = parse(template(helm, values))["ConfigMap", f"{NAME}-toolbox"]
+    assert "RAFTSTORAGE_BLOB_STORE_AWS_REGION" in toolbox["data"]["pod"]
 
 
 def test_extra_values_reach_the_nodes_and_labels_reach_everything(helm: str) -> None:

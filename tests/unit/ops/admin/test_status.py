@@ -523,6 +523,21 @@ def test_strict_passes_during_a_rolling_upgrade(run_status: RunStatus) -> None:
     assert (status, [finding["advisory"] for finding in report["findings"]]) == (0, [True])
 
 
+@pytest.mark.parametrize(
+    ("older", "newer"),
+    [("0.8.0", "0.9.0"), ("0.9.0", "0.10.0"), ("0.10.2", "0.10.10"), ("0.10.0", "1.0.0"), ("0.9.0+a", "0.10.0")],
+)
+def test_versions_are_listed_oldest_first(older: str, newer: str) -> None:
+    statuses = [node(1, "leader", 1), node(2, "follower", 1), node(3, "follower", 1)]
+    for status, version in zip(statuses, (newer, older, newer), strict=True):
+        assert status.reply is not None
+        status.reply.version = version
+    console = Console(record=True)
+    print_status_table(statuses, console)
+    assert f", version {older} and {newer}\n" in console.export_text()
+    assert f"nodes run versions {older}, {newer}" in [finding.text for finding in diagnose(statuses)]
+
+
 def test_members_that_only_the_cluster_reaches_are_not_down(run_status: RunStatus) -> None:
     """Only one node is reachable, through a forwarded port. The other addresses are internal to the cluster."""
     inside = cluster_of(3, leader=1, host="pod")
