@@ -22,6 +22,7 @@ from ZODB.utils import z64
 from Zope2.Startup.options import ZopeWSGIOptions
 
 from tests.campaigns.plone.image import ENTRY_POINT
+from tests.campaigns.systemd.manual import PLONE, read_blocks
 
 ROOT = Path(__file__).parents[3]
 FILTER = "egg:raftstorage#reservations"
@@ -274,6 +275,16 @@ def test_the_image_keeps_the_given_days_of_history(
         monkeypatch.setattr("sys.argv", ["zconsole", "run", "etc/zope.conf", "etc/raftstorage_pack.py", days])
         runpy.run_path(str(tmp_path / "etc/raftstorage_pack.py"))
         assert [int(each["description"]) for each in db.history(z64, 10)] == kept
+
+
+def test_an_upgrade_leaves_only_the_new_wheel(tmp_path: Path) -> None:
+    """Of several wheels, `uv add` takes the last, and the shell sorts 0.9.0 after 0.10.0."""
+    (printed,) = read_blocks(PLONE, "Add the package to your project")
+    (tmp_path / "CHECKOUT").symlink_to(ROOT)
+    for wheel in ("raftstorage-0.9.0-py3-none-any.whl", "raftstorage-0.10.0-py3-none-any.whl"):
+        mock_pip = f"pip() {{ mkdir -p vendor && touch vendor/{wheel}; }}\n"
+        subprocess.run(["sh", "-ec", mock_pip + printed], cwd=tmp_path, check=True)
+        assert [path.name for path in tmp_path.glob("vendor/*.whl")] == [wheel]
 
 
 def test_the_buildout_recipe_replaces_the_storage_and_has_the_filter(tmp_path: Path) -> None:
