@@ -1,7 +1,7 @@
 """Command-line options, and fixtures for tests against live clusters.
 
-A cluster consists of real node processes with real sockets and directories on a real disk. Nothing here sleeps for
-a guessed time: `wait_for` polls a condition until a deadline and reports what it was waiting for.
+`cluster` consists of node processes with directories on a real disk, and `nodes` run in the test's process.
+`wait_for` polls a condition until a deadline and reports what it was waiting for, so no test has to sleep.
 """
 
 from __future__ import annotations
@@ -35,6 +35,8 @@ from tests.support import polling
 if TYPE_CHECKING:
     from raftstorage.client import ClientStorage
     from raftstorage.ops.local import LocalCluster
+
+    from tests.support.in_process import Nodes
 
 
 #: Allocations between two garbage collections of the youngest generation. Python's default of 700 costs tests that
@@ -400,6 +402,29 @@ def shared_cluster() -> Iterator[LocalCluster]:
     with _disk_directory() as directory, ForkedCluster(nodes=3, directory=directory / "cluster") as cluster:
         yield cluster
         _kill_and_check_logs(cluster)
+
+
+def _start_marked_nodes(
+    request: pytest.FixtureRequest, directory: Path
+) -> contextlib.AbstractContextManager[Nodes]:
+    from tests.support.in_process import start_nodes
+
+    mark = request.node.get_closest_marker("nodes", pytest.mark.nodes.mark)
+    return start_nodes(directory, *mark.args, **mark.kwargs)
+
+
+@pytest.fixture
+def nodes(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Nodes]:
+    """An empty node in the test's process. The mark `nodes(count=3, **options)` adds nodes or NodeOptions."""
+    with _start_marked_nodes(request, tmp_path / "nodes") as started:
+        yield started
+
+
+@pytest.fixture(scope="module")
+def shared_nodes(request: pytest.FixtureRequest, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Nodes]:
+    """Like `nodes`, but shared by a module's tests. Only a mark in the module's `pytestmark` applies."""
+    with _start_marked_nodes(request, tmp_path_factory.mktemp("nodes")) as started:
+        yield started
 
 
 @pytest.fixture

@@ -70,7 +70,7 @@ def on_a_cluster(clusters: Clusters) -> Iterator[Callable[[str], Any]]:
 
 
 @pytest.fixture
-def embedded(disk_directory: Path) -> Iterator[Callable[..., Any]]:
+def open_embedded(disk_directory: Path) -> Iterator[Callable[..., Any]]:
     addresses = [f"embedded:{disk_directory}/{number}" for number in range(2)]
     # Start the nodes first: a test that breaks `os.rename` must affect only the storages.
     nodes = [ClientStorage(address) for address in addresses]
@@ -86,18 +86,18 @@ def test_zodbs_suite(layered: tuple[Any, Any], on_a_cluster: Callable[[str], Any
 
 
 @pytest.mark.parametrize("layered", parameters("Shared"))
-def test_zodbs_suite_in_a_shared_directory(layered: tuple[Any, Any], embedded: Callable[..., Any]) -> None:
-    run(*layered, functools.partial(embedded, shared_blob_dir=True))
+def test_zodbs_suite_in_a_shared_directory(layered: tuple[Any, Any], open_embedded: Callable[..., Any]) -> None:
+    run(*layered, functools.partial(open_embedded, shared_blob_dir=True))
 
 
 @pytest.mark.parametrize("layered", parameters("Embedded"))
-def test_zodbs_suite_embedded(layered: tuple[Any, Any], embedded: Callable[..., Any]) -> None:
-    run(*layered, embedded)
+def test_zodbs_suite_embedded(layered: tuple[Any, Any], open_embedded: Callable[..., Any]) -> None:
+    run(*layered, open_embedded)
 
 
 @pytest.mark.parametrize("layered", parameters("Hex"))
-def test_zodbs_suite_over_hex(layered: tuple[Any, Any], embedded: Callable[..., Any]) -> None:
-    run(*layered, lambda blob_dir: Hex(embedded(blob_dir)))
+def test_zodbs_suite_over_hex(layered: tuple[Any, Any], open_embedded: Callable[..., Any]) -> None:
+    run(*layered, lambda blob_dir: Hex(open_embedded(blob_dir)))
 
 
 def test_the_suite_is_as_large_as_it_was() -> None:

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Iterator
+from contextlib import closing, contextmanager
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, NoReturn, TypeVar
@@ -90,3 +91,11 @@ class Nodes:
 
         self.run(stop())
         self._use.release()
+
+
+@contextmanager
+def start_nodes(directory: Path, count: int = 1, **options: Any) -> Iterator[Nodes]:
+    """Start `count` nodes, wait until they offer all features, and stop them afterwards."""
+    with closing(Nodes(directory, count=count, **options)) as nodes:
+        nodes.wait_for_features()
+        yield nodes

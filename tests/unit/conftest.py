@@ -412,6 +412,7 @@ class FakeCluster:
 
 @pytest.fixture
 def mock_cluster(monkeypatch: pytest.MonkeyPatch) -> Iterator[FakeCluster]:
+    """Three mock nodes, whose answers and faults the test controls."""
     # A fake cluster's feature level never rises, so each wait for a higher level would time out.
     monkeypatch.setattr("raftstorage.client.cluster.cluster.FEATURE_LEVEL_TIMEOUT_SECONDS", 0.01)
     fake = FakeCluster()
@@ -449,7 +450,7 @@ def db_address(disk_directory: Path) -> str:
 
 @pytest.fixture
 def embedded(db_address: str, open_storage: Callable[..., ClientStorage]) -> ClientStorage:
-    """A storage on an in-process node."""
+    """A storage on a new embedded database."""
     return open_storage(db_address)
 
 

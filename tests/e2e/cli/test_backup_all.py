@@ -29,7 +29,7 @@ from tests.support.ledger import open_ledgers, read_entries, run, run_json
 
 
 @pytest.fixture
-def nodes(start_cluster: Callable[..., LocalCluster]) -> str:
+def addresses(start_cluster: Callable[..., LocalCluster]) -> str:
     """A node with an empty default database, and with the transfer "first" in `shop` and `blog`."""
     nodes = start_cluster(1).addresses
     Catalog(nodes).create(["shop", "blog"])
@@ -47,18 +47,20 @@ def read_all(nodes: str) -> dict[str, tuple[str, ...]]:
     return {each.name: read_entries(f"{nodes}/{each.name}") for each in Catalog(nodes).list().databases}
 
 
-def test_a_single_backup_is_continued_with_all_and_restored_into_a_directory(nodes: str, tmp_path: Path) -> None:
+def test_a_single_backup_is_continued_with_all_and_restored_into_a_directory(
+    addresses: str, tmp_path: Path
+) -> None:
     location = tmp_path / "backup"
-    transfer(nodes, "second", "1", "shop")
-    run("backup", location, "--cluster", nodes)
-    run("database", "rename", "1", "main", "--addresses", nodes)
-    tid = transfer(nodes, "third", "main", "blog")
-    transfer(nodes, "fourth", "shop", "blog")
-    assert run_json("backup", location, "--cluster", nodes, "--all")["databases"]["main"]["transactions"] == 1
-    assert "Add --all" in run("backup", location, "--cluster", nodes, "--keep", "0d")
+    transfer(addresses, "second", "1", "shop")
+    run("backup", location, "--cluster", addresses)
+    run("database", "rename", "1", "main", "--addresses", addresses)
+    tid = transfer(addresses, "third", "main", "blog")
+    transfer(addresses, "fourth", "shop", "blog")
+    assert run_json("backup", location, "--cluster", addresses, "--all")["databases"]["main"]["transactions"] == 1
+    assert "Add --all" in run("backup", location, "--cluster", addresses, "--keep", "0d")
     assert "consistent up to" in run("backup", "verify", location)
-    run("backup", "try", location, "--cluster", nodes, "--all")
-    assert all(each.copies[0].tried for each in Catalog(nodes).list().databases)
+    run("backup", "try", location, "--cluster", addresses, "--all")
+    assert all(each.copies[0].tried for each in Catalog(addresses).list().databases)
 
     run("restore", location, "--all", "--at", format_tid_time(tid), "--dir", tmp_path / "all")
     address = f"127.0.0.1:{free_ports(1)[0]}"
@@ -82,14 +84,14 @@ def test_a_single_backup_is_continued_with_all_and_restored_into_a_directory(nod
 
 
 def test_a_restore_into_a_cluster_resumes_and_never_overwrites(
-    nodes: str, start_cluster: Callable[..., LocalCluster], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    addresses: str, start_cluster: Callable[..., LocalCluster], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     target = start_cluster(1).addresses
-    with open_ledgers(nodes, "shop", "blog") as ledgers:
+    with open_ledgers(addresses, "shop", "blog") as ledgers:
         ledgers.transfer("own", "shop")
         middle = ledgers.transfer("second", "shop", "blog")
         ledgers.transfer("third", "shop", "blog")
-    run("backup", tmp_path, "--cluster", nodes, "--all")
+    run("backup", tmp_path, "--cluster", addresses, "--all")
 
     def interrupt(archive, point, *rest, **options):
         restore_transactions(archive, min(point, middle), *rest, **options)
@@ -102,31 +104,31 @@ def test_a_restore_into_a_cluster_resumes_and_never_overwrites(
     # The last transaction of `blog` is also in the backup of `shop`, with the same tid.
     assert "other data" in run("restore", tmp_path, "--storage", "shop", "--cluster", f"{target}/blog", status=1)
     run("restore", tmp_path, "--all", "--cluster", target)
-    assert read_all(target) == read_all(nodes)
+    assert read_all(target) == read_all(addresses)
     transfer(target, "later", "shop")
     assert "other data" in run("restore", tmp_path, "--all", "--cluster", target, status=1)
 
-    run("backup", tmp_path / "one", "--cluster", f"{nodes}/shop")
+    run("backup", tmp_path / "one", "--cluster", f"{addresses}/shop")
     run("restore", tmp_path / "one", "--cluster", target)
-    assert read_entries(target) == read_entries(f"{nodes}/shop")
+    assert read_entries(target) == read_entries(f"{addresses}/shop")
     assert "another database" in run("backup", tmp_path, "--cluster", target, "--all", status=1)
 
 
 def test_an_interrupted_restore_is_not_resumed_to_a_time_whose_records_it_skipped(
-    nodes: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    addresses: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    with open_ledgers(nodes, "shop") as ledgers:
+    with open_ledgers(addresses, "shop") as ledgers:
         with ledgers.databases["shop"].transaction() as connection:
             connection.root()["busy"] = PersistentMapping()
         middle = ledgers.transfer("second", "shop")
         for _ in range(10):
             with ledgers.databases["shop"].transaction() as connection:
                 connection.root()["busy"]["value"] = os.urandom(20_000)
-        run("backup", tmp_path, "--cluster", nodes, "--all")
+        run("backup", tmp_path, "--cluster", addresses, "--all")
         ledgers.databases["shop"].pack()  # the next run adds a shortcut segment without the replaced revisions
         with ledgers.databases["shop"].transaction() as connection:
             connection.root()["busy"].clear()
-    run("backup", tmp_path, "--cluster", nodes, "--all")
+    run("backup", tmp_path, "--cluster", addresses, "--all")
 
     iterator = restore._Source.iterator
 
@@ -134,25 +136,27 @@ def test_an_interrupted_restore_is_not_resumed_to_a_time_whose_records_it_skippe
         yield from takewhile(lambda each: each.tid <= middle, iterator(source))
         raise Unavailable("interrupted")
 
-    args = "restore", tmp_path, "--storage", "shop", "--cluster", nodes
+    args = "restore", tmp_path, "--storage", "shop", "--cluster", addresses
     with monkeypatch.context() as patch:
         patch.setattr(restore._Source, "iterator", stop_in_the_middle)
         run(*args, status=1)
     assert "missing earlier records" in run(*args, "--at", middle.hex(), status=1)
     run(*args)
-    assert read_entries(nodes) == ("first", "second")
+    assert read_entries(addresses) == ("first", "second")
 
 
-def test_databases_are_created_renamed_and_dropped_during_a_continuous_backup(nodes: str, tmp_path: Path) -> None:
-    catalog, location = Catalog(nodes), tmp_path / "backup"
-    with set_job.BackupSetJob(BackupSet(open_store(str(location))), nodes, 30.0, stays_connected=True) as job:
+def test_databases_are_created_renamed_and_dropped_during_a_continuous_backup(
+    addresses: str, tmp_path: Path
+) -> None:
+    catalog, location = Catalog(addresses), tmp_path / "backup"
+    with set_job.BackupSetJob(BackupSet(open_store(str(location))), addresses, 30.0, stays_connected=True) as job:
         job.run()
-        tid = transfer(nodes, "second", "shop", "blog")
+        tid = transfer(addresses, "second", "shop", "blog")
         assert job.run().saved.keys() == {"shop", "blog"}, "an idle database must be skipped"
         catalog.rename("shop", "store")
         catalog.drop("blog", force=True)
         catalog.create("blog")
-        transfer(nodes, "third", "store", "blog")
+        transfer(addresses, "third", "store", "blog")
         result = job.run()
         assert not result.errors
         assert result.saved["store"].transactions == 1
@@ -163,12 +167,12 @@ def test_databases_are_created_renamed_and_dropped_during_a_continuous_backup(no
         with pytest.raises(Unavailable):
             job.run()
     assert "--require-existing" in run(
-        "backup", location, "--cluster", nodes, "--all", "--require-existing", status=1
+        "backup", location, "--cluster", addresses, "--all", "--require-existing", status=1
     )
     assert not location.exists()
     (tmp_path / "unmounted").rename(location)
 
-    run("backup", location, "--cluster", nodes, "--all", "--require-existing", "--keep", "0d")
+    run("backup", location, "--cluster", addresses, "--all", "--require-existing", "--keep", "0d")
     run("backup", "prune", location, "--keep", "0d")
     listed = run_json("backup", "list", location)
     assert listed["databases"].keys() == {"1", "blog", "late", "store"}
@@ -185,13 +189,13 @@ def test_databases_are_created_renamed_and_dropped_during_a_continuous_backup(no
     assert "store is missing" in run("backup", "verify", location, status=1)
 
 
-def test_follow_saves_a_new_database(nodes: str, tmp_path: Path) -> None:
-    args = ["backup", str(tmp_path / "backup"), "--cluster", nodes, "--all", "--follow", "--every", "0.1"]
+def test_follow_saves_a_new_database(addresses: str, tmp_path: Path) -> None:
+    args = ["backup", str(tmp_path / "backup"), "--cluster", addresses, "--all", "--follow", "--every", "0.1"]
     process = ForkedProcess(COMMAND, args, tmp_path / "errors")
     try:
         read_until(process.stdout, "restored together")
-        Catalog(nodes).create("wiki")
-        transfer(nodes, "second", "shop", "wiki")
+        Catalog(addresses).create("wiki")
+        transfer(addresses, "second", "shop", "wiki")
         read_until(process.stdout, "database wiki")
         process.terminate()
         assert (process.wait(60), (tmp_path / "errors").read_text()) == (143, "")
@@ -201,23 +205,23 @@ def test_follow_saves_a_new_database(nodes: str, tmp_path: Path) -> None:
 
 
 def test_a_failed_database_leaves_the_previous_cut_and_a_prune_keeps_that_cut(
-    nodes: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+    addresses: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    run("backup", tmp_path, "--cluster", nodes, "--all")
+    run("backup", tmp_path, "--cluster", addresses, "--all")
     backups = BackupSet(open_store(str(tmp_path)))
     before = [each.point for each in backups.resolve(None)]
-    Catalog(nodes).create("wiki")
-    transfer(nodes, "second", "shop", "blog", "wiki")
+    Catalog(addresses).create("wiki")
+    transfer(addresses, "second", "shop", "blog", "wiki")
     segments = Path(backups.find("blog").store.name) / "segments"
     segments.rename(tmp_path / "aside")
     segments.touch()
-    assert "database blog failed" in run("backup", tmp_path, "--cluster", nodes, "--all", status=1)
+    assert "database blog failed" in run("backup", tmp_path, "--cluster", addresses, "--all", status=1)
     segments.unlink()
     (tmp_path / "aside").rename(segments)
     run("backup", "prune", tmp_path, "--keep", "0d")
     shop = backups.find("shop").store.name
     assert "Prune " in run("backup", "prune", f"{shop}/", "--keep", "0d", status=2)
-    assert "--keep is not applied" in run("backup", shop, "--cluster", f"{nodes}/shop", "--keep", "0d")
+    assert "--keep is not applied" in run("backup", shop, "--cluster", f"{addresses}/shop", "--keep", "0d")
     backups = BackupSet(open_store(str(tmp_path)))
     assert backups.find("shop").manifest.last > backups.find("blog").manifest.last
     assert [each.point for each in backups.resolve(None)] == before
@@ -232,7 +236,7 @@ def test_a_failed_database_leaves_the_previous_cut_and_a_prune_keeps_that_cut(
     latest = min(tmp_path.glob("CUT-*"))
     latest.write_bytes(latest.read_bytes().replace(b"shop", b"shoq"))
     assert "corrupt" in run("restore", tmp_path, "--all", "--dir", tmp_path / "all", status=1)
-    assert latest.name in run("backup", tmp_path, "--cluster", nodes, "--all", status=1)
+    assert latest.name in run("backup", tmp_path, "--cluster", addresses, "--all", status=1)
     assert latest.name in run("backup", "verify", tmp_path, status=1)
     latest.unlink()
     run("backup", "verify", tmp_path)

@@ -69,58 +69,58 @@ def hosting(
 
 
 @pytest.fixture
-def nodes(hosting: LocalCluster) -> str:
+def addresses(hosting: LocalCluster) -> str:
     return hosting.addresses
 
 
-def test_create_and_rename_change_nothing_when_refused_or_dry(nodes: str) -> None:
-    where = "--addresses", nodes
+def test_create_and_rename_change_nothing_when_refused_or_dry(addresses: str) -> None:
+    where = "--addresses", addresses
     assert "shop" in run("database", "create", "new", "shop", *where, status=1)
     assert "invalid database name" in run("database", "create", "a/b", *where, status=2)
     assert run("database", "create", "new", *where, "--dry-run") == "would create new\n"
     run("database", "rename", "shop", "new", *where, "--dry-run")
-    assert "new" not in list_databases(nodes)
+    assert "new" not in list_databases(addresses)
     created = run_json("database", "create", "new", "shop", "--if-missing", *where)
     assert (created["created"], created["existing"]) == (["new"], ["shop"])
     run("database", "rename", "new", "newer", *where)
-    assert {"new", "newer", "shop"} & list_databases(nodes).keys() == {"newer", "shop"}
+    assert {"new", "newer", "shop"} & list_databases(addresses).keys() == {"newer", "shop"}
     run("database", "drop", "newer", *where, "--yes")
 
 
-def test_drop_needs_confirmation_and_force(nodes: str, tmp_path: Path) -> None:
-    drop = "database", "drop", "doomed", "--addresses", nodes
+def test_drop_needs_confirmation_and_force(addresses: str, tmp_path: Path) -> None:
+    drop = "database", "drop", "doomed", "--addresses", addresses
     run("database", "create", *drop[2:])
-    commit(f"{nodes}/doomed", "in doomed")
-    run("backup", str(tmp_path / "backup"), "--cluster", f"{nodes}/doomed")
-    assert list_databases(nodes)["doomed"]["backup_age"] is not None
-    with closing(ClientStorage(f"{nodes}/doomed", name="tenant")):
-        assert "database doomed" in run("clients", f"{nodes}/doomed")
-        assert "tenant" not in run("clients", f"{nodes}/shop")
+    commit(f"{addresses}/doomed", "in doomed")
+    run("backup", str(tmp_path / "backup"), "--cluster", f"{addresses}/doomed")
+    assert list_databases(addresses)["doomed"]["backup_age"] is not None
+    with closing(ClientStorage(f"{addresses}/doomed", name="tenant")):
+        assert "database doomed" in run("clients", f"{addresses}/doomed")
+        assert "tenant" not in run("clients", f"{addresses}/shop")
         assert re.search("connected client.* and the subscriber", run(*drop, "--yes", status=1))
     assert run(*drop, "--force", "--dry-run").startswith("would drop doomed")
     assert "--yes" in run(*drop, "--force", status=2)
     assert "nothing was dropped" in run(*drop, "--force", reply="y\n", status=1)
-    assert read(f"{nodes}/doomed") == "in doomed"
+    assert read(f"{addresses}/doomed") == "in doomed"
     assert run(*drop, "--force", reply="doomed\n").startswith("dropped doomed")
     assert "no such database" in run(*drop, "--yes", status=1)
-    assert "default database" in run("database", "drop", "1", "--addresses", nodes, "--yes", status=1)
+    assert "default database" in run("database", "drop", "1", "--addresses", addresses, "--yes", status=1)
 
 
 @pytest.mark.parametrize("form", ["{}/shop", "raftstorage://{}/shop", "raftstorage://{}/?storage=shop"])
-def test_each_form_selects_the_database(nodes: str, form: str) -> None:
-    location = form.format(nodes)
+def test_each_form_selects_the_database(addresses: str, form: str) -> None:
+    location = form.format(addresses)
     assert read(location) == "in shop"
     assert re.findall(r"in \w+", run("log", location))[-1] == "in shop"
     assert {each["database"] for each in run_json("status", location)["nodes"]} == {"shop"}
 
 
 @pytest.mark.parametrize("command", ["status", "top", "clients", "verify", "log", "pack", "shell", "browse"])
-def test_an_unknown_name_is_refused(nodes: str, command: str) -> None:
-    assert "typo" in run(command, f"{nodes}/typo", status=1)
+def test_an_unknown_name_is_refused(addresses: str, command: str) -> None:
+    assert "typo" in run(command, f"{addresses}/typo", status=1)
 
 
-def test_history_commands_change_only_their_database(nodes: str, tmp_path: Path) -> None:
-    blog = f"{nodes}/blog"
+def test_history_commands_change_only_their_database(addresses: str, tmp_path: Path) -> None:
+    blog = f"{addresses}/blog"
     before = run("log", blog, "-n", "1").split()[0]
     commit(blog, "undone")
     tid = run("log", blog, "-n", "1").split()[0]
@@ -128,26 +128,26 @@ def test_history_commands_change_only_their_database(nodes: str, tmp_path: Path)
     run("undo", tid, "--cluster", blog)
     commit(blog, "reverted")
     run("revert", "0x0", "--at", before, "--cluster", blog)
-    assert [read(f"{nodes}/{name}") for name in ("1", "shop", "blog")] == ["in default", "in shop", "in blog"]
+    assert [read(f"{addresses}/{name}") for name in ("1", "shop", "blog")] == ["in default", "in shop", "in blog"]
     assert run_json("export", str(tmp_path / "Data.fs"), "--cluster", blog)["last"] == run("log", blog).split()[0]
     assert len(run_json("member", "list", blog)["members"]) == 3
 
 
-def test_pack_and_verify_cover_all_databases(nodes: str) -> None:
+def test_pack_and_verify_cover_all_databases(addresses: str) -> None:
     for args in (("verify",), ("pack", "--dry-run"), ("pack",)):
-        results = run_json(*args, nodes, "--all")["databases"]
-        assert results.keys() == list_databases(nodes).keys()
+        results = run_json(*args, addresses, "--all")["databases"]
+        assert results.keys() == list_databases(addresses).keys()
         assert len({results[name]["tid"] for name in ("1", "shop", "blog")}) == 3
-    assert "database shop:\n  node 1" in run("verify", nodes, "--all")
-    assert "remove one of them" in run("pack", f"{nodes}/shop", "--all", status=2)
+    assert "database shop:\n  node 1" in run("verify", addresses, "--all")
+    assert "remove one of them" in run("pack", f"{addresses}/shop", "--all", status=2)
 
 
-def test_the_monitoring_commands_list_the_databases(nodes: str) -> None:
+def test_the_monitoring_commands_list_the_databases(addresses: str) -> None:
     for command in (("status",), ("top",), ("database", "list")):
-        assert re.search(r"^1 \(default\) .*^blog .*^shop +1 ", run(*command, nodes), re.MULTILINE | re.DOTALL)
+        assert re.search(r"^1 \(default\) .*^blog .*^shop +1 ", run(*command, addresses), re.MULTILINE | re.DOTALL)
 
 
-def test_browse_switches_between_databases(nodes: str, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_browse_switches_between_databases(addresses: str, monkeypatch: pytest.MonkeyPatch) -> None:
     def visit(pages: Any, *_: Any, **__: Any) -> None:
         get = Client(pages).get
         assert "in shop" in get("/").text
@@ -158,11 +158,11 @@ def test_browse_switches_between_databases(nodes: str, monkeypatch: pytest.Monke
         print("visited")
 
     monkeypatch.setattr(browser, "serve", visit)
-    assert run("browse", f"{nodes}/shop") == "visited\n"
+    assert run("browse", f"{addresses}/shop") == "visited\n"
 
 
 def test_the_manual_moves_a_site_with_a_mounted_catalog_and_back(
-    nodes: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    addresses: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.chdir(tmp_path)
     storages = {"site": {"blob_dir": "site-blobs"}, "catalog": {}}
@@ -170,7 +170,7 @@ def test_the_manual_moves_a_site_with_a_mounted_catalog_and_back(
         with closing(ZODB.DB(f"{name}.fs", **options)) as db, db.transaction() as connection:
             connection.root()["note"] = name
     recipe = MANUAL.read_text().split("\n## Sites with mounted databases\n")[1].split("\n## ")[0]
-    text = re.sub(r"node-1:7441[\w:,-]*", nodes, recipe).replace("$INSTANCE", str(tmp_path))
+    text = re.sub(r"node-1:7441[\w:,-]*", addresses, recipe).replace("$INSTANCE", str(tmp_path))
     there, back = (re.findall(r"^ *raftstorage (.*)", part, re.MULTILINE) for part in text.split("## Go back"))
     for command in there:
         run(*shlex.split(command))
@@ -178,7 +178,7 @@ def test_the_manual_moves_a_site_with_a_mounted_catalog_and_back(
         storage = ZODB.config.storageFromString(f"%import raftstorage.client\n{section}")
         with closing(ZODB.DB(storage)) as db, db.transaction() as connection:
             connection.root()["note"] += ", edited"
-    run("pack", f"{nodes}/site", "--days", "0")
+    run("pack", f"{addresses}/site", "--days", "0")
     for command in back:
         run(*shlex.split(command))
     for name, options in storages.items():
@@ -186,13 +186,17 @@ def test_the_manual_moves_a_site_with_a_mounted_catalog_and_back(
             assert connection.root()["note"] == f"{name}, edited"
 
 
-def test_a_database_moves_by_follow_and_promote(nodes: str, tmp_path: Path, wait_for: Callable[..., Any]) -> None:
-    old, new = f"{nodes}/old-site", f"{nodes}/new-site"
-    run("database", "create", "old-site", "new-site", "--addresses", nodes)
+def test_a_database_moves_by_follow_and_promote(
+    addresses: str, tmp_path: Path, wait_for: Callable[..., Any]
+) -> None:
+    old, new = f"{addresses}/old-site", f"{addresses}/new-site"
+    run("database", "create", "old-site", "new-site", "--addresses", addresses)
     commit(old, "moved")
     follower = ForkedProcess(COMMAND, ["follow", f"raftstorage://{old}", "--cluster", new], tmp_path / "errors")
     try:
-        wait_for(lambda: (list_databases(nodes)["new-site"]["followed"] or {}).get("complete"), "the initial sync")
+        wait_for(
+            lambda: (list_databases(addresses)["new-site"]["followed"] or {}).get("complete"), "the initial sync"
+        )
         assert run_json("promote", new)["unfenced_site"] is None
     finally:
         follower.kill()
@@ -201,26 +205,26 @@ def test_a_database_moves_by_follow_and_promote(nodes: str, tmp_path: Path, wait
     fenced = CliRunner().invoke(app, ["status", old])
     assert fenced.exit_code == 1 and re.search(r"writes go to \S+/new-site", fenced.stdout)
     assert re.search(rf"raftstorage follow \S+/new-site --cluster {old}", run("promote", old, status=1))
-    assert list_databases(nodes)["1"]["followed"] is None
+    assert list_databases(addresses)["1"]["followed"] is None
 
 
-def test_a_change_waits_for_the_next_leader(hosting: LocalCluster, nodes: str) -> None:
+def test_a_change_waits_for_the_next_leader(hosting: LocalCluster, addresses: str) -> None:
     leader = hosting.leader(60)
     hosting.kill(leader)
     try:
-        assert run("database", "create", "late", "--addresses", nodes) == "created late\n"
+        assert run("database", "create", "late", "--addresses", addresses) == "created late\n"
     finally:
         hosting.start(leader)
 
 
-def test_a_quota_is_set_listed_changed_and_removed(hosting: LocalCluster, nodes: str) -> None:
-    run("database", "create", "limited", "--quota", "10G", "--addresses", nodes)
-    assert re.search(r"^limited .* 0% of 10 GiB", run("database", "list", nodes), re.MULTILINE)
+def test_a_quota_is_set_listed_changed_and_removed(hosting: LocalCluster, addresses: str) -> None:
+    run("database", "create", "limited", "--quota", "10G", "--addresses", addresses)
+    assert re.search(r"^limited .* 0% of 10 GiB", run("database", "list", addresses), re.MULTILINE)
     with urlopen(f"http://{hosting.metrics_address(hosting.leader(60))}/metrics", timeout=60) as page:
         assert b'raftstorage_database_quota_used_bytes{database="limited"} 0.0' in page.read()
-    assert "no database" in run("database", "quota", "limited=1G", "typo=1G", "--addresses", nodes, status=1)
-    assert "invalid quota" in run("database", "quota", "limited=0", "--addresses", nodes, status=2)
-    assert list_databases(nodes)["limited"]["quota"] == 10 << 30
-    assert run("database", "quota", "limited=none", "--addresses", nodes) == "limited has no quota\n"
-    assert list_databases(nodes)["limited"]["quota"] == 0
-    run("database", "drop", "limited", "--yes", "--addresses", nodes)
+    assert "no database" in run("database", "quota", "limited=1G", "typo=1G", "--addresses", addresses, status=1)
+    assert "invalid quota" in run("database", "quota", "limited=0", "--addresses", addresses, status=2)
+    assert list_databases(addresses)["limited"]["quota"] == 10 << 30
+    assert run("database", "quota", "limited=none", "--addresses", addresses) == "limited has no quota\n"
+    assert list_databases(addresses)["limited"]["quota"] == 0
+    run("database", "drop", "limited", "--yes", "--addresses", addresses)

@@ -35,7 +35,7 @@ def backup(tmp_path):
 
 
 @pytest.fixture
-def nodes(start_cluster):
+def addresses(start_cluster):
     nodes = start_cluster(1, max_transaction_bytes=1 << 20, max_record_bytes=1 << 20).addresses
     Catalog(nodes).create(["site", "catalog"])
     return nodes
@@ -46,11 +46,11 @@ def update(db, **values):
     return db.storage.lastTransaction().hex()
 
 
-def test_databases_that_belong_together_are_restored_and_undone_together(nodes, backup):
-    site, catalog = f"{nodes}/site", f"{nodes}/catalog"
-    with open_ledgers(nodes, "site", "catalog") as ledgers:
+def test_databases_that_belong_together_are_restored_and_undone_together(addresses, backup):
+    site, catalog = f"{addresses}/site", f"{addresses}/catalog"
+    with open_ledgers(addresses, "site", "catalog") as ledgers:
         good, bad = (ledgers.transfer(entry, "site", "catalog").hex() for entry in ("good", "bad"))
-    run("backup", backup, "--cluster", nodes, "--all")
+    run("backup", backup, "--cluster", addresses, "--all")
     restore = "restore", backup, "--at", good, "--cluster", site, "--in-place"
     revert = "revert", "0x0", "--at", good, "--cluster", site
     for command in (restore, revert, ("undo", bad, "--cluster", site)):
@@ -63,55 +63,55 @@ def test_databases_that_belong_together_are_restored_and_undone_together(nodes, 
     done = run_json(*restore, "--with", "catalog", "--yes")
     assert (read_entries(site), read_entries(catalog), done["warnings"]) == (("good",), ("good",), [])
     assert "nothing differs" in run(*restore)
-    assert run_json("backup", backup, "--cluster", nodes, "--all")["databases"]["site"]["transactions"] == 1
+    assert run_json("backup", backup, "--cluster", addresses, "--all")["databases"]["site"]["transactions"] == 1
     undone = run_json("undo", done["tid"], "--cluster", site, "--with", "catalog")
     assert read_entries(site) == read_entries(catalog) == ("good", "bad")
     assert undone["tid"] in run("log", site) and undone["tid"] in run("log", catalog)
 
-    with open_ledgers(nodes, "site") as ledgers:
+    with open_ledgers(addresses, "site") as ledgers:
         ledgers.transfer("later", "site")
     assert "nothing was undone" in run("undo", undone["tid"], "--cluster", site, "--with", "catalog", status=1)
     assert read_entries(catalog) == ("good", "bad")
     assert "also in the database site" in run("undo", undone["tid"], "--cluster", catalog)
 
 
-def test_equal_parts_of_a_joint_commit_do_not_make_a_foreign_backup_fit(nodes, backup):
-    with open_ledgers(nodes, "site", "catalog") as ledgers:
+def test_equal_parts_of_a_joint_commit_do_not_make_a_foreign_backup_fit(addresses, backup):
+    with open_ledgers(addresses, "site", "catalog") as ledgers:
         joint = ledgers.transfer("equal", "site", "catalog").hex()
         ledgers.transfer("later", "site")
-    run("backup", backup, "--cluster", f"{nodes}/catalog")
+    run("backup", backup, "--cluster", f"{addresses}/catalog")
     for command in (
         ("restore", backup, "--in-place", "--yes", "--cluster"),
         ("revert", "0x0", "--backup", backup, "--cluster"),
     ):
-        assert "of another database" in run(*command, f"{nodes}/site", "--at", joint, status=1)
+        assert "of another database" in run(*command, f"{addresses}/site", "--at", joint, status=1)
 
 
-def test_an_export_to_another_database_records_its_gap(nodes):
-    with open_database(f"{nodes}/site") as db:
+def test_an_export_to_another_database_records_its_gap(addresses):
+    with open_database(f"{addresses}/site") as db:
         last = update(db, visits=1)
-    run("export", f"raftstorage://{nodes}/catalog", "--cluster", f"{nodes}/site", "--current")
-    with closing(ClientStorage(f"{nodes}/catalog")) as copy:
+    run("export", f"raftstorage://{addresses}/catalog", "--cluster", f"{addresses}/site", "--current")
+    with closing(ClientStorage(f"{addresses}/catalog")) as copy:
         assert copy.lastPack().hex() == last
 
 
-def test_a_foreign_backup_and_an_oversized_restore_are_refused(nodes, backup):
-    with open_database(f"{nodes}/catalog"), open_database(f"{nodes}/site") as db:
+def test_a_foreign_backup_and_an_oversized_restore_are_refused(addresses, backup):
+    with open_database(f"{addresses}/catalog"), open_database(f"{addresses}/site") as db:
         for name in "ab":
             update(db, **{name: PersistentMapping(text="x" * 600_000)})
-        run("backup", backup, "--cluster", nodes, "--all")
+        run("backup", backup, "--cluster", addresses, "--all")
         db.run(lambda connection: [each.clear() for each in connection.root().values()])
-    history = run("log", f"{nodes}/site")
-    restore = "restore", backup, "--cluster", f"{nodes}/site", "--in-place", "--yes"
+    history = run("log", f"{addresses}/site")
+    restore = "restore", backup, "--cluster", f"{addresses}/site", "--in-place", "--yes"
     assert "--max-transaction-bytes" in run(*restore, status=1)
     assert "of another database" in run(*restore, "--storage", "catalog", status=1)
-    assert run("log", f"{nodes}/site") == history
+    assert run("log", f"{addresses}/site") == history
 
 
 @pytest.mark.parametrize("is_embedded", [False, True])
 @pytest.mark.parametrize("opener", [open_database, lambda location: ZODB.DB(ClientStorage(location))])
 def test_a_transaction_that_began_before_the_restore_conflicts(opener, is_embedded, request, backup, tmp_path):
-    location = f"embedded:{tmp_path}/data" if is_embedded else request.getfixturevalue("nodes")
+    location = f"embedded:{tmp_path}/data" if is_embedded else request.getfixturevalue("addresses")
     with closing(opener(location)) as db:
         manager = TransactionManager()
         root = (db.open if isinstance(db, ZODB.DB) else db.connect)(manager).root()
@@ -155,25 +155,25 @@ def test_the_result_is_exact_while_an_application_writes_and_the_leader_dies(clu
             assert not any(each() for each in restored.root["counters"])
 
 
-def test_the_undo_of_a_restore_returns_newer_members_to_their_collection(nodes, backup):
-    with open_database(nodes, consistency="linearizable") as db:
+def test_the_undo_of_a_restore_returns_newer_members_to_their_collection(addresses, backup):
+    with open_database(addresses, consistency="linearizable") as db:
 
         def isbns():
             return db.run(lambda connection: sorted(each.isbn for each in connection.root["books"].find()))
 
         update(db, books=Collection(Book, key="isbn"))
         db.run(lambda connection: connection.root["books"].add(Book(1)))
-        run("backup", backup, "--cluster", nodes)
+        run("backup", backup, "--cluster", addresses)
         db.run(lambda connection: connection.root["books"].add(Book(2)))
-        tid = run_json("restore", backup, "--cluster", nodes, "--in-place", "--yes")["tid"]
+        tid = run_json("restore", backup, "--cluster", addresses, "--in-place", "--yes")["tid"]
         assert isbns() == [1]
         for expected in ([1, 2], [1]):
-            tid = run_json("undo", tid, "--cluster", nodes)["tid"]
+            tid = run_json("undo", tid, "--cluster", addresses)["tid"]
             assert isbns() == expected
 
 
-def test_a_referenced_database_keeps_its_mark_and_is_not_dropped_silently(nodes, backup):
-    site = f"{nodes}/site"
+def test_a_referenced_database_keeps_its_mark_and_is_not_dropped_silently(addresses, backup):
+    site = f"{addresses}/site"
     with open_database(site) as db:
         run("backup", backup, "--cluster", site)
         run("keep-garbage", site)
@@ -181,9 +181,9 @@ def test_a_referenced_database_keeps_its_mark_and_is_not_dropped_silently(nodes,
         assert "may refer to" in run("restore", backup, "--cluster", site, "--in-place", "--yes")
         assert gc_marker.is_marked(db.storage.cluster)
     run("backup", backup, "--cluster", site)
-    assert "may refer to" in run("restore", backup, "--cluster", f"{nodes}/catalog")
+    assert "may refer to" in run("restore", backup, "--cluster", f"{addresses}/catalog")
     for option in ("--dry-run", "--yes"):
-        assert "may refer to" in run("database", "drop", "catalog", "--addresses", nodes, option)
+        assert "may refer to" in run("database", "drop", "catalog", "--addresses", addresses, option)
 
 
 def test_offloaded_blobs_are_restored_and_count_in_the_preview_of_a_drop(start_cluster, backup, tmp_path):
@@ -203,19 +203,22 @@ def test_offloaded_blobs_are_restored_and_count_in_the_preview_of_a_drop(start_c
             assert file.read() == content
 
 
-def test_revert_reads_its_own_database_from_a_backup_set(nodes, backup):
-    with open_database(nodes) as default, open_database(f"{nodes}/site", consistency="linearizable") as site:
+def test_revert_reads_its_own_database_from_a_backup_set(addresses, backup):
+    with (
+        open_database(addresses) as default,
+        open_database(f"{addresses}/site", consistency="linearizable") as site,
+    ):
         update(default, settings=PersistentMapping(owner="default"))
         at = update(site, settings=PersistentMapping(owner="site"))
         update(default, visits=1)
-        run("backup", backup, "--cluster", nodes, "--all")
+        run("backup", backup, "--cluster", addresses, "--all")
         update(site, settings=None)
         revert = "revert", "settings", "--at", at, "--backup", backup, "--force", "--cluster"
-        run(*revert, f"{nodes}/site")
+        run(*revert, f"{addresses}/site")
         assert site.run(lambda connection: connection.root["settings"]["owner"]) == "site"
-    Catalog(nodes).create(["copy"])
-    run("restore", backup, "--storage", "site", "--cluster", f"{nodes}/copy")
-    assert "cannot choose the backup" in run(*revert, f"{nodes}/copy", status=1)
+    Catalog(addresses).create(["copy"])
+    run("restore", backup, "--storage", "site", "--cluster", f"{addresses}/copy")
+    assert "cannot choose the backup" in run(*revert, f"{addresses}/copy", status=1)
 
 
 @pytest.mark.parametrize("reuses_oids", [False, True])

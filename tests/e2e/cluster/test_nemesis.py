@@ -39,7 +39,7 @@ def namespaces() -> Iterator[Namespaces]:
 
 
 @pytest.fixture
-def nodes(namespaces: Namespaces, disk_directory: Path) -> Iterator[NemesisCluster]:
+def nemesis_cluster(namespaces: Namespaces, disk_directory: Path) -> Iterator[NemesisCluster]:
     """An empty cluster of three nodes."""
     with NemesisCluster(namespaces, disk_directory / "cluster") as cluster:
         yield cluster
@@ -91,32 +91,36 @@ def spoiled_histories_are_found_out(history: Any, truth: list[Any]) -> None:
 
 @pytest.mark.usefixtures("fork_nemesis_nodes")
 def test_corrupt_table_never_yields_wrong_data(
-    nodes: NemesisCluster,
+    nemesis_cluster: NemesisCluster,
     open_storage: Callable[..., Any],
     commit: Callable[..., bytes],
     raw: Callable[..., Any],
     rng: random.Random,
 ) -> None:
     """Wherever the corrupt byte is, the node either fails or returns correct data."""
-    storage = open_storage(nodes.addresses)
+    storage = open_storage(nemesis_cluster.addresses)
     oids = [storage.new_oid() for _ in range(200)]
     data = {oid: rng.randbytes(500) for oid in oids}
     tid = commit(storage, {oid: (z64, data[oid]) for oid in oids})
-    victim = next(i for i in range(3) if i != nodes.leader(timeout=TIMEOUT_SECONDS))
-    nodes.stop(victim)
-    database = nodes.node_directory(victim) / "db"
+    victim = next(i for i in range(3) if i != nemesis_cluster.leader(timeout=TIMEOUT_SECONDS))
+    nemesis_cluster.stop(victim)
+    database = nemesis_cluster.node_directory(victim) / "db"
     intact = database.with_name("sound")
     shutil.copytree(database, intact)
     ends: list[str] = []
     for kind in (".sst", ".sst", ".sst", ".sst", "MANIFEST"):
         shutil.rmtree(database)
         shutil.copytree(intact, database)
-        found = disk.flip_database(nodes.node_directory(victim), rng, kind)
-        if database_is_refused(nodes, victim, found):
+        found = disk.flip_database(nemesis_cluster.node_directory(victim), rng, kind)
+        if database_is_refused(nemesis_cluster, victim, found):
             ends.append(f"{kind} {found.offset} refused")
             continue
-        right = count_correct_reads(raw, nodes.address(victim), data, tid)
-        code = nodes.stop(victim) if nodes.is_running(victim) else nodes.wait_exit(victim)
+        right = count_correct_reads(raw, nemesis_cluster.address(victim), data, tid)
+        code = (
+            nemesis_cluster.stop(victim)
+            if nemesis_cluster.is_running(victim)
+            else nemesis_cluster.wait_exit(victim)
+        )
         ends.append(f"{kind} {found.offset}: {right} right, exit code {code}")
         assert code in (0, EXIT_DAMAGED, EXIT_FATAL), ends
     print(*ends, sep="\n")
@@ -145,60 +149,64 @@ def count_correct_reads(raw: Callable[..., Any], address: str, data: dict[bytes,
 
 @pytest.mark.usefixtures("fork_nemesis_nodes")
 def test_leader_with_a_corrupt_database_does_not_block_writes(
-    nodes: NemesisCluster,
+    nemesis_cluster: NemesisCluster,
     open_storage: Callable[..., Any],
     commit: Callable[..., bytes],
     rng: random.Random,
     wait_for: Callable[..., Any],
 ) -> None:
     """The other nodes have intact copies, so every object must remain writable."""
-    storage = open_storage(nodes.addresses)
+    storage = open_storage(nemesis_cluster.addresses)
     oids = [storage.new_oid() for _ in range(200)]
     tid = commit(storage, {oid: (z64, rng.randbytes(500)) for oid in oids})
-    damaged = nodes.leader(timeout=TIMEOUT_SECONDS)
-    nodes.stop(damaged)
+    damaged = nemesis_cluster.leader(timeout=TIMEOUT_SECONDS)
+    nemesis_cluster.stop(damaged)
     others = [i for i in range(3) if i != damaged]
-    database = nodes.node_directory(damaged) / "db"
+    database = nemesis_cluster.node_directory(damaged) / "db"
     intact = database.with_name("sound")
     shutil.copytree(database, intact)
-    while database_is_refused(nodes, damaged, disk.flip_database(nodes.node_directory(damaged), rng)):
+    while database_is_refused(
+        nemesis_cluster, damaged, disk.flip_database(nemesis_cluster.node_directory(damaged), rng)
+    ):
         shutil.rmtree(database)  # detected at startup; this test needs corruption that is detected later
         shutil.copytree(intact, database)
-    wait_for(lambda: nodes.status(damaged).last_tid == tid, "the corrupt node to catch up")
+    wait_for(lambda: nemesis_cluster.status(damaged).last_tid == tid, "the corrupt node to catch up")
     for _ in range(50):
-        leader = nodes.leader(timeout=TIMEOUT_SECONDS)
-        if leader == damaged or not nodes.is_running(damaged):
+        leader = nemesis_cluster.leader(timeout=TIMEOUT_SECONDS)
+        if leader == damaged or not nemesis_cluster.is_running(damaged):
             break
-        nodes.pause(leader)  # force elections until the corrupt node wins
+        nemesis_cluster.pause(leader)  # force elections until the corrupt node wins
         wait_for(
-            lambda: nodes.leader() is not None or not nodes.is_running(damaged),
+            lambda: nemesis_cluster.leader() is not None or not nemesis_cluster.is_running(damaged),
             "a new leader, or the corrupt node to detect the corruption",
         )
-        nodes.resume(leader)
-        wait_for(lambda: all(nodes.status(i).last_tid == tid for i in others), "the other nodes to catch up")
+        nemesis_cluster.resume(leader)
+        wait_for(
+            lambda: all(nemesis_cluster.status(i).last_tid == tid for i in others), "the other nodes to catch up"
+        )
     for oid in oids:
         commit(storage, {oid: (tid, b"new")})
 
 
 def test_leader_whose_disk_hangs_steps_down(
-    nodes: NemesisCluster,
+    nemesis_cluster: NemesisCluster,
     open_storage: Callable[..., Any],
     commit: Callable[..., bytes],
     wait_for: Callable[..., Any],
 ) -> None:
     """Writes continue on another leader during the hang."""
     _skip_if(disk.shim_skip_reason())
-    storage = open_storage(nodes.addresses, wait_timeout=TIMEOUT_SECONDS, commit_timeout=TIMEOUT_SECONDS)
+    storage = open_storage(nemesis_cluster.addresses, wait_timeout=TIMEOUT_SECONDS, commit_timeout=TIMEOUT_SECONDS)
     oid = storage.new_oid()
     first = commit(storage, {oid: (z64, b"before")})
-    hung = nodes.leader(timeout=TIMEOUT_SECONDS)
-    nodes.syncs(hung).hang()
+    hung = nemesis_cluster.leader(timeout=TIMEOUT_SECONDS)
+    nemesis_cluster.syncs(hung).hang()
     try:
         second = commit(storage, {oid: (first, b"during")})
-        assert nodes.leader(timeout=TIMEOUT_SECONDS) != hung
+        assert nemesis_cluster.leader(timeout=TIMEOUT_SECONDS) != hung
     finally:
-        nodes.syncs(hung).work()
-    wait_for(lambda: nodes.status(hung).last_tid == second, "the node with the slow disk to catch up")
+        nemesis_cluster.syncs(hung).work()
+    wait_for(lambda: nemesis_cluster.status(hung).last_tid == second, "the node with the slow disk to catch up")
     third = commit(storage, {oid: (second, b"after")})
     assert storage.loadBefore(oid, maxtid) == (b"after", third, None)
 
@@ -208,7 +216,7 @@ def test_leader_whose_disk_hangs_steps_down(
 )
 @pytest.mark.usefixtures("fork_nemesis_nodes")
 def test_deposed_leader_gives_no_stale_response(
-    nodes: NemesisCluster,
+    nemesis_cluster: NemesisCluster,
     open_storage: Callable[..., Any],
     commit: Callable[..., bytes],
     raw: Callable[..., Any],
@@ -216,25 +224,25 @@ def test_deposed_leader_gives_no_stale_response(
     parted: bool,
 ) -> None:
     """Linearizable reads are sent to the leader while it is paused."""
-    storage = open_storage(nodes.addresses, wait_timeout=TIMEOUT_SECONDS, commit_timeout=TIMEOUT_SECONDS)
+    storage = open_storage(nemesis_cluster.addresses, wait_timeout=TIMEOUT_SECONDS, commit_timeout=TIMEOUT_SECONDS)
     oid = storage.new_oid()
     first = commit(storage, {oid: (z64, b"old")})
-    deposed = nodes.leader(timeout=TIMEOUT_SECONDS)
-    sessions = [raw(nodes.address(deposed)) for _ in range(4)]
-    nodes.pause(deposed)
+    deposed = nemesis_cluster.leader(timeout=TIMEOUT_SECONDS)
+    sessions = [raw(nemesis_cluster.address(deposed)) for _ in range(4)]
+    nemesis_cluster.pause(deposed)
     before = [session.send(read_barrier=pb.ReadBarrier()) for session in sessions for _ in range(5)]
     second = commit(storage, {oid: (first, b"new")})
     after = [session.send(read_barrier=pb.ReadBarrier()) for session in sessions for _ in range(5)]
     if parted:
-        nodes.network.part([deposed])
-    nodes.resume(deposed)
+        nemesis_cluster.network.part([deposed])
+    nemesis_cluster.resume(deposed)
     if parted:  # it has processed all requests by the time it steps down
-        wait_for(lambda: nodes.status(deposed).role != "leader", "the old leader to step down")
-        nodes.network.heal()
+        wait_for(lambda: nemesis_cluster.status(deposed).role != "leader", "the old leader to step down")
+        nemesis_cluster.network.heal()
     points = [point for point in map(read_point, before + after) if point is not None]
     assert all(point >= second for point in points), (second, points)
     # Requests sent before the commit must also see it, because they were answered after it.
-    wait_for(lambda: nodes.status(deposed).last_tid == second, "the old leader to catch up")
+    wait_for(lambda: nemesis_cluster.status(deposed).last_tid == second, "the old leader to catch up")
     assert read_point(sessions[0].send(read_barrier=pb.ReadBarrier())) == second
 
 

@@ -30,7 +30,7 @@ _numbers = count()
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory):
+def mixed_cluster(tmp_path_factory):
     cluster = MixedCluster(Release("current"), directory=tmp_path_factory.mktemp("mixed"))
     cluster.releases[OLD] = software(WITHOUT_CARRIED_BLOBS)
     with cluster:
@@ -79,8 +79,8 @@ class Site(ExitStack):
 
 
 @pytest.fixture
-def site(cluster, tmp_path):
-    with Site(cluster, tmp_path) as site:
+def site(mixed_cluster, tmp_path):
+    with Site(mixed_cluster, tmp_path) as site:
         yield site
 
 

@@ -21,17 +21,9 @@ from raftstorage.client.storage.commit.reservations import holds_reservation
 from ZODB.Connection import TransactionMetaData
 from ZODB.POSException import ConflictError
 
-from tests.unit.node.databases import start_nodes
-
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.nodes(max_reservation_ms=600_000)]
 
 _names = (f"db{number}" for number in itertools.count())
-
-
-@pytest.fixture(scope="module")
-def nodes(tmp_path_factory):
-    with start_nodes(tmp_path_factory.mktemp("node"), 1, max_reservation_ms=600_000) as nodes:
-        yield nodes
 
 
 class Picky(PersistentMapping):
@@ -120,16 +112,16 @@ class Site:
 
 
 @pytest.fixture
-def site(nodes, wait_for, monkeypatch):
+def site(shared_nodes, wait_for, monkeypatch):
     monkeypatch.setattr("raftstorage.client.routing.reservations.MIN_HOLD_SECONDS", 600)
     monkeypatch.setattr(wsgi, "CONTENTION_SECONDS", 600)
-    Catalog([nodes.addresses]).create([name := next(_names)])
-    location = f"{nodes.addresses}/{name}"
+    Catalog([shared_nodes.addresses]).create([name := next(_names)])
+    location = f"{shared_nodes.addresses}/{name}"
     with (
         contextlib.closing(ZODB.DB(ClientStorage(location, consistency="latest"))) as db,
         contextlib.closing(ZODB.DB(ClientStorage(location, consistency="latest", reservations=False))) as rival,
     ):
-        yield (site := Site(nodes, db, rival))
+        yield (site := Site(shared_nodes, db, rival))
         wait_for(lambda: site.count_held() == 0, "the release of all reservations")
 
 

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Iterator
-from contextlib import ExitStack, closing, contextmanager
-from pathlib import Path
+from contextlib import ExitStack, closing
 from typing import Any
 
 import grpc
@@ -18,6 +17,7 @@ from raftstorage.proto.transport.channels import CommandAccess
 
 from tests.support.channels import command_channel
 from tests.support.in_process import SECONDS, Nodes
+from tests.support.in_process import start_nodes as start_nodes
 
 
 class Hosting(ExitStack):
@@ -66,13 +66,6 @@ class Hosting(ExitStack):
             return next(call).events[0]
         finally:
             answered.set()
-
-
-@contextmanager
-def start_nodes(directory: Path, count: int, **options: Any) -> Iterator[Nodes]:
-    with closing(Nodes(directory, count=count, **options)) as nodes:
-        nodes.wait_for_features()
-        yield nodes
 
 
 def write(db: ZODB.DB, **values: Any) -> None:

@@ -28,21 +28,15 @@ from ZODB.Connection import TransactionMetaData
 from ZODB.POSException import POSKeyError, ReadOnlyError, StorageError
 
 from tests.support.in_process import SECONDS, Nodes
-from tests.unit.node.databases import Hosting, read, start_nodes, write
+from tests.unit.node.databases import Hosting, read, write
 
-pytestmark = pytest.mark.integration
-
-
-@pytest.fixture(scope="module")
-def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Nodes]:
-    with start_nodes(tmp_path_factory.mktemp("databases"), 3) as nodes:
-        yield nodes
+pytestmark = [pytest.mark.integration, pytest.mark.nodes(count=3)]
 
 
 @pytest.fixture
-def hosting(nodes: Nodes) -> Iterator[Hosting]:
+def hosting(shared_nodes: Nodes) -> Iterator[Hosting]:
     """The shared cluster, with the new databases shop and blog."""
-    with Hosting(nodes) as hosting:
+    with Hosting(shared_nodes) as hosting:
         hosting.catalog.create(["shop", "blog"])
         yield hosting
     for each in hosting.catalog.list().databases[1:]:

@@ -62,7 +62,7 @@ class Cluster(dict[int, Node]):
 
 
 @pytest.fixture
-def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable:
+def start_zoned_nodes(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable:
     """Return a context manager in which node 1 leads, and node 3 has not started."""
     monkeypatch.setattr("raftstorage.node.replica.transfer_watcher.INTERVAL_SECONDS", 0.05)
     monkeypatch.setattr("raftstorage.node.replica.transfer_policy.MIN_SLOW_SECONDS", 3600)
@@ -87,9 +87,9 @@ def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Callable:
     return run
 
 
-def test_leadership_moves_to_the_zone_after_a_job_and_only_once(cluster) -> None:
+def test_leadership_moves_to_the_zone_after_a_job_and_only_once(start_zoned_nodes) -> None:
     async def work() -> None:
-        async with cluster() as nodes:
+        async with start_zoned_nodes() as nodes:
             assert (await nodes.wait_for_obstacle(1, ZoneStatus.UNKNOWN_ZONE)).node_id == 3
             nodes[1]._supervisor.is_job_heavy = lambda: True
             await nodes.start(3)
@@ -106,9 +106,9 @@ def test_leadership_moves_to_the_zone_after_a_job_and_only_once(cluster) -> None
     asyncio.run(work())
 
 
-def test_an_order_outlasts_restarts_and_further_changes_of_leader(cluster) -> None:
+def test_an_order_outlasts_restarts_and_further_changes_of_leader(start_zoned_nodes) -> None:
     async def work() -> None:
-        async with cluster() as nodes:
+        async with start_zoned_nodes() as nodes:
             await nodes.start(3)
             await nodes[3].wait_until_leader()
             await nodes.order_transfer(3, 1)

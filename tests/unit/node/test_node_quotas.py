@@ -23,7 +23,7 @@ from ZODB.FileStorage import FileStorage
 from ZODB.POSException import ConflictError, UndoError
 
 from tests.support.wire import WireSession, carrying, chunk, commit
-from tests.unit.node.databases import Hosting, read, start_nodes, write
+from tests.unit.node.databases import Hosting, read, write
 
 pytestmark = pytest.mark.integration
 
@@ -31,15 +31,9 @@ QUOTA = 1 << 20
 LIMIT = QUOTA + MIN_MARGIN_BYTES
 
 
-@pytest.fixture(scope="module")
-def nodes(tmp_path_factory):
-    with start_nodes(tmp_path_factory.mktemp("quotas"), 1) as nodes:
-        yield nodes
-
-
 @pytest.fixture
-def hosting(nodes):
-    with Hosting(nodes) as hosting:
+def hosting(shared_nodes):
+    with Hosting(shared_nodes) as hosting:
         hosting.catalog.create(["shop"], quota=QUOTA)
         yield hosting
     hosting.catalog.drop("shop", force=True)

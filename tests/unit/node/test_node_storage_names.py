@@ -17,15 +17,15 @@ from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.addresses import FallbackName
 from typer.testing import CliRunner
 
-from tests.support.in_process import SECONDS
+from tests.support.in_process import SECONDS, Nodes
 from tests.unit.node.databases import Hosting, read, start_nodes, write
 
 pytestmark = pytest.mark.integration
 
 
 @pytest.fixture
-def hosting(tmp_path: Path) -> Iterator[Hosting]:
-    with start_nodes(tmp_path, 1) as nodes, Hosting(nodes) as hosting:
+def hosting(nodes: Nodes) -> Iterator[Hosting]:
+    with Hosting(nodes) as hosting:
         yield hosting
 
 

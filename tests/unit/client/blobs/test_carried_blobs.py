@@ -39,15 +39,9 @@ CONTENTS = {
 }
 
 
-@pytest.fixture(scope="module")
-def nodes(tmp_path_factory):
-    with start_nodes(tmp_path_factory.mktemp("carried"), 1) as nodes:
-        yield nodes
-
-
 @pytest.fixture
-def hosting(nodes, tmp_path):
-    with Hosting(nodes) as hosting:
+def hosting(shared_nodes, tmp_path):
+    with Hosting(shared_nodes) as hosting:
         hosting.catalog.create(["main", "partner"])
         yield hosting
     for name in ("main", "partner"):

@@ -26,7 +26,7 @@ pytestmark = pytest.mark.integration
 
 
 @pytest.fixture
-def cluster(tmp_path: Path) -> Iterator[Cluster]:
+def client(tmp_path: Path) -> Iterator[Cluster]:
     """A database with two transactions."""
     db_address = f"embedded:{tmp_path / 'database'}"
     with closing(ClientStorage(db_address)) as storage:
@@ -38,29 +38,29 @@ def cluster(tmp_path: Path) -> Iterator[Cluster]:
         found.close()
 
 
-def test_subscription_shows_the_latest_report(cluster: Cluster) -> None:
-    last, begun = cluster.read_point(), time.time()
-    assert list_subscriptions(cluster) == []
-    subscribe(cluster, "nightly", bytes(8))
-    subscribe(cluster, "nightly", last)
-    subscribe(cluster, "Zürich, <b>", last)
-    report_test_restore(cluster, "nightly", 3.5, "no room")
-    other, found = list_subscriptions(cluster)
+def test_subscription_shows_the_latest_report(client: Cluster) -> None:
+    last, begun = client.read_point(), time.time()
+    assert list_subscriptions(client) == []
+    subscribe(client, "nightly", bytes(8))
+    subscribe(client, "nightly", last)
+    subscribe(client, "Zürich, <b>", last)
+    report_test_restore(client, "nightly", 3.5, "no room")
+    other, found = list_subscriptions(client)
     assert (other.name, other.tried, other.problem) == ("Zürich, <b>", 0.0, "")
     assert (found.name, found.tid, found.seconds, found.problem) == ("nightly", last, 3.5, "no room")
     assert begun - 1 < found.time <= found.tried < time.time() + 1
-    report_test_restore(cluster, "nightly", 2.0)
-    assert list_subscriptions(cluster)[1].problem == ""
+    report_test_restore(client, "nightly", 2.0)
+    assert list_subscriptions(client)[1].problem == ""
     for _ in range(2):
-        unsubscribe(cluster, "nightly")
-        assert list_subscriptions(cluster) == [other]
+        unsubscribe(client, "nightly")
+        assert list_subscriptions(client) == [other]
 
 
-def test_pack_resumes_automatically_when_the_subscriber_catches_up(cluster: Cluster) -> None:
+def test_pack_resumes_automatically_when_the_subscriber_catches_up(client: Cluster) -> None:
     """The client that requested the pack does not wait for that."""
-    last = cluster.read_point()
-    subscribe(cluster, "nightly", bytes(8))
-    writer = Cluster(cluster.addresses[0], name="pack")
+    last = client.read_point()
+    subscribe(client, "nightly", bytes(8))
+    writer = Cluster(client.addresses[0], name="pack")
     writer.open(timeout=10)
     state = admin.pack(writer, last, False)
     assert (state.phase, state.tid, state.wanted) == ("done", b"", last)
@@ -68,7 +68,7 @@ def test_pack_resumes_automatically_when_the_subscriber_catches_up(cluster: Clus
         "'nightly' (until" in (description := admin.describe_deferred_pack(state))
         and "raftstorage unsubscribe COPY" in description
     )
-    subscribe(cluster, "nightly", last)
+    subscribe(client, "nightly", last)
     progress = Call("pack_progress", pb.PackProgress())
     deadline = time.monotonic() + 30
     while (state := writer.read(progress).pack).tid != last:
@@ -77,8 +77,8 @@ def test_pack_resumes_automatically_when_the_subscriber_catches_up(cluster: Clus
     writer.close()
 
 
-def test_invalid_subscription_is_refused_with_the_reason(cluster: Cluster) -> None:
-    last = cluster.read_point()
+def test_invalid_subscription_is_refused_with_the_reason(client: Cluster) -> None:
+    last = client.read_point()
     for name, tid, reason in (
         ("", last, "printable"),
         ("a\nline", last, "printable"),
@@ -87,11 +87,11 @@ def test_invalid_subscription_is_refused_with_the_reason(cluster: Cluster) -> No
         ("x", b"\xff" * 8, "this database does not have"),
     ):
         with pytest.raises(SubscriptionRefused, match=reason):
-            subscribe(cluster, name, tid)
+            subscribe(client, name, tid)
     with pytest.raises(SubscriptionRefused, match="no subscription named 'x'"):
-        report_test_restore(cluster, "x", 1.0)
+        report_test_restore(client, "x", 1.0)
     for number in range(100):
-        subscribe(cluster, f"{number}", last)
+        subscribe(client, f"{number}", last)
     with pytest.raises(SubscriptionRefused, match="100 subscriptions"):
-        subscribe(cluster, "x", last)
-    subscribe(cluster, "7", last)
+        subscribe(client, "x", last)
+    subscribe(client, "7", last)

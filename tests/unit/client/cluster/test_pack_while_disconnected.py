@@ -26,18 +26,18 @@ _names = (f"db{number}" for number in itertools.count())
 
 
 @pytest.fixture(scope="module")
-def nodes(tmp_path_factory):
+def gated_nodes(tmp_path_factory):
     with start_gated_nodes(tmp_path_factory.mktemp("nodes"), count=1) as nodes:
         yield nodes
 
 
 @pytest.fixture
-def open_database(nodes):
+def open_database(gated_nodes):
     """Return a function that opens a database through the gate, or else past it."""
     with contextlib.ExitStack() as stack:
 
         def open_database(name, *, is_gated):
-            address = nodes.addresses if is_gated else f"127.0.0.1:{nodes.ports[1]}"
+            address = gated_nodes.addresses if is_gated else f"127.0.0.1:{gated_nodes.ports[1]}"
             storage = ClientStorage(f"{address}/{name}", read_ahead=0, consistency="latest")
             return stack.enter_context(contextlib.closing(ZODB.DB(storage)))
 
@@ -68,24 +68,24 @@ def change_and_pack(db):
 
 
 @pytest.mark.parametrize("count", [1, 2], ids=["single", "joint"])
-def test_a_commit_whose_response_was_lost_succeeds(nodes, open_database, has_proof, count, wait_for, caplog):
-    names, manager = create_databases(nodes, count), transaction.TransactionManager()
+def test_a_commit_whose_response_was_lost_succeeds(gated_nodes, open_database, has_proof, count, wait_for, caplog):
+    names, manager = create_databases(gated_nodes, count), transaction.TransactionManager()
     others = [open_database(name, is_gated=False) for name in names]
     for name in names:
         open_database(name, is_gated=True).open(manager).root()["n"] = 1
     last_voter = mock.Mock(
-        sortKey=lambda: "~ a mock that votes last", tpc_vote=lambda _: nodes.set_mode("one way")
+        sortKey=lambda: "~ a mock that votes last", tpc_vote=lambda _: gated_nodes.set_mode("one way")
     )
     manager.get().join(last_voter)
     with ThreadPoolExecutor(1) as pool:
         commit = pool.submit(manager.commit)
         try:
             wait_for(lambda: all(map(read_count, others)), "the commit")
-            nodes.set_mode("refused")
+            gated_nodes.set_mode("refused")
             for db in others:
                 change_and_pack(db)
         finally:
-            nodes.set_mode("open")
+            gated_nodes.set_mode("open")
         commit.result(SECONDS)
     assert [read_count(db) for db in others] == [1] * count
     assert ("was packed while" in caplog.text) != has_proof
@@ -94,8 +94,8 @@ def test_a_commit_whose_response_was_lost_succeeds(nodes, open_database, has_pro
 
 
 @pytest.mark.parametrize("has_voted", [False, True])
-def test_an_unproven_snapshot_is_not_committed(nodes, open_database, has_proof, has_voted, wait_for):
-    (name,) = create_databases(nodes, 1)
+def test_an_unproven_snapshot_is_not_committed(gated_nodes, open_database, has_proof, has_voted, wait_for):
+    (name,) = create_databases(gated_nodes, 1)
     other, db = open_database(name, is_gated=False), open_database(name, is_gated=True)
     with db.transaction() as connection:
         connection.root()["own"] = type(connection.root())()
@@ -103,9 +103,9 @@ def test_an_unproven_snapshot_is_not_committed(nodes, open_database, has_proof, 
     db.open(manager).root()["own"]["n"] = 1
 
     def pack_while_disconnected(_=None):
-        nodes.set_mode("refused")
+        gated_nodes.set_mode("refused")
         change_and_pack(other)
-        nodes.set_mode("open")
+        gated_nodes.set_mode("open")
         wait_for(lambda: db.storage.cluster.invalidations.accepted == other.lastTransaction(), "the reconnection")
 
     if has_voted:
@@ -118,9 +118,9 @@ def test_an_unproven_snapshot_is_not_committed(nodes, open_database, has_proof, 
         assert bool(connection.root()["own"]) == has_proof
 
 
-def test_a_lookup_never_commits_a_vote(nodes, open_database):
+def test_a_lookup_never_commits_a_vote(gated_nodes, open_database):
     """The vote may be one participant of a joint commit."""
-    (name,) = create_databases(nodes, 1)
+    (name,) = create_databases(gated_nodes, 1)
     storage = open_database(name, is_gated=True).storage
     cluster, last = storage.cluster, storage.lastTransaction()
     storage.tpc_begin(metadata := TransactionMetaData())
@@ -134,9 +134,9 @@ def test_a_lookup_never_commits_a_vote(nodes, open_database):
     assert cluster.read_point() == last
 
 
-def test_a_late_handshake_about_an_older_tid_is_repeated(nodes, open_database):
+def test_a_late_handshake_about_an_older_tid_is_repeated(gated_nodes, open_database):
     """Another node has delivered later transactions since the Hello, so nothing needs to be discarded."""
-    (name,) = create_databases(nodes, 1)
+    (name,) = create_databases(gated_nodes, 1)
     db = open_database(name, is_gated=False)
     older = db.lastTransaction()
     change_and_pack(db)

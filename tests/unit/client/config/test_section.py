@@ -210,7 +210,7 @@ def test_keys_of_other_storages_are_translated_to_options() -> None:
 
 
 @pytest.fixture
-def embedded(tmp_path: Path) -> Iterator[tuple[Any, Path]]:
+def configured_db(tmp_path: Path) -> Iterator[tuple[Any, Path]]:
     """Provide a database opened from a configuration with nested sections, and its directory."""
     text = f"""
     %import raftstorage.client
@@ -238,8 +238,8 @@ def embedded(tmp_path: Path) -> Iterator[tuple[Any, Path]]:
 
 
 @pytest.mark.integration
-def test_one_file_opens_a_database_and_a_demo_storage(embedded: tuple[Any, Path]) -> None:
-    db, _ = embedded
+def test_one_file_opens_a_database_and_a_demo_storage(configured_db: tuple[Any, Path]) -> None:
+    db, _ = configured_db
     assert db.database_name == "main"
     assert db.getCacheSize() == 321
     assert db.storage.getName() == "catalogue"

@@ -47,21 +47,15 @@ from ZODB.serialize import referencesf
 from tests.support.in_process import Nodes
 from tests.unit.node.databases import Hosting, read, start_nodes, write
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.nodes(count=3)]
 
 _numbers = itertools.count()
 
 
-@pytest.fixture(scope="module")
-def nodes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Nodes]:
-    with start_nodes(tmp_path_factory.mktemp("joint"), 3) as nodes:
-        yield nodes
-
-
 @pytest.fixture
-def hosting(nodes: Nodes, tmp_path: Path) -> Iterator[Hosting]:
+def hosting(shared_nodes: Nodes, tmp_path: Path) -> Iterator[Hosting]:
     """Depends on `tmp_path`, so that storages are closed before their directories are removed."""
-    with Hosting(nodes) as hosting:
+    with Hosting(shared_nodes) as hosting:
         yield hosting
 
 

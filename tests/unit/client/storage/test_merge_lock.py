@@ -23,7 +23,7 @@ from ZODB.utils import z64
 
 from tests.unit.node.databases import start_nodes
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.nodes(lease_ms=600_000)]
 
 _names = (f"db{number}" for number in itertools.count())
 _merging = threading.local()
@@ -39,12 +39,6 @@ class Counter(Persistent):
         if steps := getattr(_merging, "steps", None):
             steps.pop(0)()
         return {"value": committed["value"] + new["value"] - old["value"]}
-
-
-@pytest.fixture(scope="module")
-def nodes(tmp_path_factory):
-    with start_nodes(tmp_path_factory.mktemp("node"), 1, lease_ms=600_000) as nodes:
-        yield nodes
 
 
 @pytest.fixture(autouse=True)
@@ -117,9 +111,11 @@ def store(storage, oid, serial, value):
 
 @pytest.mark.parametrize("api", ["zodb", "open"])
 @pytest.mark.parametrize("layout", ["cluster", "embedded", "joint, first", "joint, second"])
-def test_a_rival_waits_during_the_second_merge(nodes, stack, tmp_path, has_waiter, api, layout):
+def test_a_rival_waits_during_the_second_merge(shared_nodes, stack, tmp_path, has_waiter, api, layout):
     count = 2 if layout.startswith("joint") else 1
-    locations = [f"embedded:{tmp_path}" if layout == "embedded" else create_database(nodes) for _ in range(count)]
+    locations = [
+        f"embedded:{tmp_path}" if layout == "embedded" else create_database(shared_nodes) for _ in range(count)
+    ]
     storages = sorted(((ClientStorage(each), each) for each in locations), key=lambda each: each[0].sortKey())
     manager, counters, waiting = transaction.TransactionManager(), [], []
     for storage, _ in storages:
@@ -150,12 +146,12 @@ def begin_late_commit(stack, location):
 
 @pytest.mark.parametrize("error", [ConflictError, KeyboardInterrupt])
 @pytest.mark.parametrize("votes_again", [False, True])
-def test_a_failed_merge_holds_no_lock_until_the_abort(nodes, stack, monkeypatch, error, votes_again):
+def test_a_failed_merge_holds_no_lock_until_the_abort(shared_nodes, stack, monkeypatch, error, votes_again):
     def fail(*arguments):
         monkeypatch.undo()
         raise error
 
-    storage, metadata, rival = begin_late_commit(stack, create_database(nodes))
+    storage, metadata, rival = begin_late_commit(stack, create_database(shared_nodes))
     _merging.steps = [lambda: (rival.add(), monkeypatch.setattr(storage, "tryToResolveConflict", fail))]
     with pytest.raises(error):
         storage.tpc_vote(metadata)
@@ -166,7 +162,7 @@ def test_a_failed_merge_holds_no_lock_until_the_abort(nodes, stack, monkeypatch,
     assert rival.read() == 300 + votes_again
 
 
-def test_a_slow_merge_commits_after_its_lease_has_doubled(nodes, stack, lease_patch):
+def test_a_slow_merge_commits_after_its_lease_has_doubled(shared_nodes, stack, lease_patch):
     """Each step outlasts a lease, because it waits for the rival's commit. The tenth vote succeeds."""
     leases, create = [], merge_locks._MergeLock.__init__
 
@@ -176,15 +172,15 @@ def test_a_slow_merge_commits_after_its_lease_has_doubled(nodes, stack, lease_pa
 
     lease_patch.setattr(merge_locks, "FIRST_LEASE_SECONDS", 0.001)
     lease_patch.setattr(merge_locks._MergeLock, "__init__", record_lease)
-    storage, metadata, rival = begin_late_commit(stack, create_database(nodes))
+    storage, metadata, rival = begin_late_commit(stack, create_database(shared_nodes))
     _merging.steps = [rival.add] * 8
     storage.tpc_vote(metadata)
     storage.tpc_finish(metadata)
     assert (leases, rival.read()) == ([0.001 * 2**count for count in range(8)], 901)
 
 
-def test_no_merge_loads_its_base_from_the_cluster(nodes, stack):
-    storage, metadata, rival = begin_late_commit(stack, create_database(nodes))
+def test_no_merge_loads_its_base_from_the_cluster(shared_nodes, stack):
+    storage, metadata, rival = begin_late_commit(stack, create_database(shared_nodes))
     _merging.steps, misses = [rival.add], storage.cache.misses
     storage.tpc_vote(metadata)
     storage.tpc_finish(metadata)
@@ -192,11 +188,11 @@ def test_no_merge_loads_its_base_from_the_cluster(nodes, stack):
 
 
 @pytest.mark.parametrize("discards", [False, True])
-def test_a_record_that_is_stored_again_after_a_failed_vote_replaces_its_merge(nodes, stack, discards):
+def test_a_record_that_is_stored_again_after_a_failed_vote_replaces_its_merge(shared_nodes, stack, discards):
     def refuse():
         raise ConflictError
 
-    storage, metadata, rival = begin_late_commit(stack, create_database(nodes))
+    storage, metadata, rival = begin_late_commit(stack, create_database(shared_nodes))
     ((oid, first),) = storage._committer.require_active(metadata).records.items()
     _merging.steps = [rival.add, refuse]
     with pytest.raises(ConflictError):

@@ -28,9 +28,7 @@ from zc.zlibstorage import ZlibStorage
 from ZODB.POSException import ConflictError, StorageTransactionError
 from ZODB.tests.hexstorage import HexStorage
 
-from tests.unit.node.databases import start_nodes
-
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.nodes(max_reservation_ms=600_000)]
 
 APIS = {
     "zodb": ZODB.DB,
@@ -40,12 +38,6 @@ APIS = {
 }
 _names = (f"db{number}" for number in itertools.count())
 both_apis = pytest.mark.parametrize("api", ["zodb", "open"])
-
-
-@pytest.fixture(scope="module")
-def nodes(tmp_path_factory):
-    with start_nodes(tmp_path_factory.mktemp("node"), 1, max_reservation_ms=600_000) as nodes:
-        yield nodes
 
 
 class Site:
@@ -85,11 +77,11 @@ class Site:
 
 
 @pytest.fixture
-def site(nodes, wait_for, monkeypatch):
+def site(shared_nodes, wait_for, monkeypatch):
     monkeypatch.setattr("raftstorage.client.routing.reservations.MIN_HOLD_SECONDS", 600)
     monkeypatch.setattr(waiting_threads, "STALL_SECONDS", 600)  # a waiting thread would override a slow test
     with contextlib.ExitStack() as stack:
-        site = Site(nodes, stack, wait_for)
+        site = Site(shared_nodes, stack, wait_for)
         yield site
     site.expect_reservations(0)
 
@@ -434,11 +426,11 @@ def test_closing_the_storage_fails_a_waiting_commit_with_a_known_outcome(site):
     manager.abort()
 
 
-def test_cluster_status_reports_conflicts_in_a_named_database(site, nodes):
+def test_cluster_status_reports_conflicts_in_a_named_database(site, shared_nodes):
     location, manager = site.create(), transaction.TransactionManager()
     db = site.open("zodb", location)
     lose(db, manager, connect(db, manager))
-    databases = {each["name"]: each for each in as_json(query_cluster(nodes.addresses, 30))["databases"]}
+    databases = {each["name"]: each for each in as_json(query_cluster(shared_nodes.addresses, 30))["databases"]}
     (contended,) = databases[location.partition("/")[2]]["contended"]
     assert (contended["class"], contended["conflicts"]) == ("persistent.mapping.PersistentMapping", 1)
 

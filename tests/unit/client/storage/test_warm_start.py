@@ -20,25 +20,19 @@ from raftstorage.proto import MAX_SIBLINGS, MAX_WARM_OIDS
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tids import AFTER_ALL_TIDS
 
-from tests.unit.node.databases import Hosting, start_nodes, write
+from tests.unit.node.databases import Hosting, write
 
-pytestmark = pytest.mark.integration
+pytestmark = [pytest.mark.integration, pytest.mark.nodes(count=3)]
 
 NEVER = 1000.0
 
 
-@pytest.fixture(scope="module")
-def nodes(tmp_path_factory):
-    with start_nodes(tmp_path_factory.mktemp("warm"), 3) as nodes:
-        yield nodes
-
-
 @pytest.fixture
-def hosting(nodes, monkeypatch):
+def hosting(shared_nodes, monkeypatch):
     monkeypatch.setattr(warm_start, "START_DELAY_SECONDS", 0.0)
     monkeypatch.setattr(warm_start, "REPORT_DELAY_SECONDS", NEVER)  # only `close` waits for its report
     monkeypatch.setattr(warm_start, "CLOSE_TIMEOUT_SECONDS", 30.0)
-    with Hosting(nodes) as hosting:
+    with Hosting(shared_nodes) as hosting:
         hosting.catalog.create(["shop"])
         yield hosting
     hosting.catalog.drop("shop", force=True)
@@ -104,38 +98,38 @@ def test_list_belongs_to_one_database(hosting, connect, warm_up):
     assert not set(warm_up("1").cache)
 
 
-def test_list_survives_a_restart_of_all_nodes(nodes, hosting, connect, warm_up):
+def test_list_survives_a_restart_of_all_nodes(shared_nodes, hosting, connect, warm_up):
     load(connect(), oids := create(hosting, 50)).close()
-    for number in list(nodes.nodes):
-        nodes.stop(number)
-        nodes.start(number)
-    nodes.wait_for_leader()
+    for number in list(shared_nodes.nodes):
+        shared_nodes.stop(number)
+        shared_nodes.start(number)
+    shared_nodes.wait_for_leader()
     assert set(warm_up().cache) == set(oids)
 
 
-def test_node_without_a_list_is_skipped(nodes, hosting, connect, warm_up):
+def test_node_without_a_list_is_skipped(shared_nodes, hosting, connect, warm_up):
     load(connect(), oids := create(hosting, 50)).close()
-    state = lists_of(nodes)[0].state
-    for informed in lists_of(nodes):
-        for each in lists_of(nodes):
+    state = lists_of(shared_nodes)[0].state
+    for informed in lists_of(shared_nodes):
+        for each in lists_of(shared_nodes):
             each.state = state if each is informed else b""
         assert set(warm_up().cache) == set(oids)
 
 
 @pytest.mark.parametrize("timer", ["REPORT_DELAY_SECONDS", "REPEAT_INTERVAL_SECONDS"])
-def test_running_client_reports(nodes, hosting, connect, wait_for, monkeypatch, timer):
+def test_running_client_reports(shared_nodes, hosting, connect, wait_for, monkeypatch, timer):
     monkeypatch.setattr(warm_start, timer, 0.02)
     load(connect(), create(hosting, 50))
-    wait_for(lambda: all(each.state for each in lists_of(nodes)), "a report")
+    wait_for(lambda: all(each.state for each in lists_of(shared_nodes)), "a report")
 
 
-def test_short_script_fetches_and_reports_nothing(nodes, hosting, connect, monkeypatch):
+def test_short_script_fetches_and_reports_nothing(shared_nodes, hosting, connect, monkeypatch):
     load(connect(), oids := create(hosting, 100)).close()
     monkeypatch.setattr(warm_start, "START_DELAY_SECONDS", NEVER)
-    before = [vars(each).copy() for each in lists_of(nodes)]
+    before = [vars(each).copy() for each in lists_of(shared_nodes)]
     load(script := connect(), oids[:10]).close()
     assert set(script.cache) == set(oids[:10])
-    assert [vars(each) for each in lists_of(nodes)] == before
+    assert [vars(each) for each in lists_of(shared_nodes)] == before
 
 
 def test_warm_up_starts_early_only_if_the_application_follows_the_list(hosting, connect, monkeypatch, wait_for):
@@ -148,14 +142,14 @@ def test_warm_up_starts_early_only_if_the_application_follows_the_list(hosting, 
 
 
 @pytest.mark.parametrize("options", [{"warm_start": False}, {"read_ahead": 0}, {"cache_size": 0}])
-def test_warm_start_can_be_disabled(nodes, hosting, connect, options):
+def test_warm_start_can_be_disabled(shared_nodes, hosting, connect, options):
     load(storage := connect(**options), create(hosting, 50)).close()
-    assert storage._loader.warm_start is None and not any(each.state for each in lists_of(nodes))
+    assert storage._loader.warm_start is None and not any(each.state for each in lists_of(shared_nodes))
 
 
-def test_missing_objects_and_full_responses_do_not_end_the_warm_up(nodes, hosting, warm_up):
+def test_missing_objects_and_full_responses_do_not_end_the_warm_up(shared_nodes, hosting, warm_up):
     oids = create(hosting, 30, size=100_000)
-    for each in lists_of(nodes):
+    for each in lists_of(shared_nodes):
         each.count_report(b"".join([b"\xff" * 8, *((10**9 + n).to_bytes(8) for n in range(300)), *oids]))
     assert set(warm_up().cache) == set(oids)
     assert set(warm_up(cache_size=4_000_000).cache) == set(oids[:10])

@@ -29,13 +29,6 @@ pytestmark = [pytest.mark.integration, pytest.mark.usefixtures("as_command")]
 SHORT_SECONDS, SLOW_SECONDS = 0.05, 0.6
 
 
-@pytest.fixture(scope="module")
-def node(tmp_path_factory):
-    with closing(Nodes(tmp_path_factory.mktemp("node"), count=1)) as nodes:
-        nodes.wait_for_features()
-        yield nodes
-
-
 @pytest.fixture
 def delay(monkeypatch):
     """A function that delays the calls of a method. It returns an event that such a call sets."""
@@ -65,43 +58,43 @@ def create_database(node, name):
     Catalog(node.addresses, timeout=SECONDS).create(name)
 
 
-def test_drop_waits_for_a_slow_status(node, delay):
-    create_database(node, "slow")
+def test_drop_waits_for_a_slow_status(shared_nodes, delay):
+    create_database(shared_nodes, "slow")
     delay("Status", SLOW_SECONDS)
-    status, output = run("database", "drop", "slow", "--yes", "--database", node.addresses)
+    status, output = run("database", "drop", "slow", "--yes", "--database", shared_nodes.addresses)
     assert (status, output.startswith("dropped slow")) == (0, True), output
 
 
-def test_drop_distinguishes_a_missing_status_from_a_missing_database(node, delay):
-    create_database(node, "silent")
+def test_drop_distinguishes_a_missing_status_from_a_missing_database(shared_nodes, delay):
+    create_database(shared_nodes, "silent")
     delay("Status", SECONDS)
     for name, reason in (("silent", "no node has reported its clients"), ("absent", "no such database")):
-        status, output = run("database", "drop", name, "--yes", "--database", node.addresses, timeout=2)
+        status, output = run("database", "drop", name, "--yes", "--database", shared_nodes.addresses, timeout=2)
         assert (status, reason in output) == (1, True), output
-    assert "silent" in [each.name for each in Catalog(node.addresses, timeout=SECONDS).list().databases]
+    assert "silent" in [each.name for each in Catalog(shared_nodes.addresses, timeout=SECONDS).list().databases]
 
 
-def test_browse_waits_for_a_slow_status_and_warns_without_one(node, delay, capsys):
-    create_database(node, "browsed")
+def test_browse_waits_for_a_slow_status_and_warns_without_one(shared_nodes, delay, capsys):
+    create_database(shared_nodes, "browsed")
     delay("Status", SLOW_SECONDS)
-    assert "browsed" in browse._find_databases(node.addresses, SECONDS)[1]
+    assert "browsed" in browse._find_databases(shared_nodes.addresses, SECONDS)[1]
     assert not capsys.readouterr().err
     delay("Status", SECONDS)
-    assert browse._find_databases(node.addresses, SHORT_SECONDS)[1] == []
+    assert browse._find_databases(shared_nodes.addresses, SHORT_SECONDS)[1] == []
     assert "cannot list the other databases" in capsys.readouterr().err
 
 
-def test_verify_waits_for_the_leader_before_it_reports_a_missing_database(node, monkeypatch):
+def test_verify_waits_for_the_leader_before_it_reports_a_missing_database(shared_nodes, monkeypatch):
     find_leader, timeouts = members._find_leader, set()
     monkeypatch.setattr(members, "_find_leader", lambda *args: timeouts.add(args[-1]) or find_leader(*args))
-    status, output = run("verify", f"{node.addresses}/absent")
+    status, output = run("verify", f"{shared_nodes.addresses}/absent")
     assert (status, "there is no database 'absent'" in output, timeouts) == (1, True, {SECONDS}), output
 
 
 @pytest.mark.parametrize("arguments", [[], ["end", "1a", "--database"]], ids=["list", "end"])
-def test_clients_does_not_take_silence_for_an_empty_list(node, delay, arguments):
+def test_clients_does_not_take_silence_for_an_empty_list(shared_nodes, delay, arguments):
     delay("Clients", SECONDS)
-    status, output = run("clients", *(arguments or ["--database"]), node.addresses, timeout=1)
+    status, output = run("clients", *(arguments or ["--database"]), shared_nodes.addresses, timeout=1)
     assert (status, "no client" in output) == (1, False), output
 
 
@@ -145,9 +138,9 @@ def test_a_command_that_reports_silent_nodes_starts_without_its_storage_name(sto
     assert (status, "cannot find out" in output, "unknown whether" in output) == (1, False, True), output
 
 
-def test_a_test_restore_runs_without_its_storage_name(stopped_uri, node, tmp_path):
-    with closing(ZODB.DB(ClientStorage(node.addresses))):  # this commits the root
-        assert run("backup", str(tmp_path), "--cluster", node.addresses)[0] == 0
+def test_a_test_restore_runs_without_its_storage_name(stopped_uri, shared_nodes, tmp_path):
+    with closing(ZODB.DB(ClientStorage(shared_nodes.addresses))):  # this commits the root
+        assert run("backup", str(tmp_path), "--cluster", shared_nodes.addresses)[0] == 0
     status, output = run("backup", "try", str(tmp_path), "--cluster", stopped_uri, timeout=0.1)
     assert (status, "last transaction" in output) == (1, True), output
 
@@ -195,9 +188,11 @@ def test_a_silent_leader_is_dialed_through_relays_as_soon_as_they_are_known(tmp_
         ("Verify", ["verify"], signal.SIGTERM),
     ],
 )
-def test_a_signal_ends_a_waiting_command_quietly(node, delay, method, arguments, number):
+def test_a_signal_ends_a_waiting_command_quietly(shared_nodes, delay, method, arguments, number):
     is_called = delay(method, SECONDS)
-    port = node.addresses.rpartition(":")[2]  # a task outlives its channel only while other channels are closed
+    port = shared_nodes.addresses.rpartition(":")[
+        2
+    ]  # a task outlives its channel only while other channels are closed
     addresses = ",".join(f"{host}:{port}" for host in ("127.0.0.1", "localhost", "LOCALHOST"))
     options = ["--database", addresses, f"--timeout={SECONDS}"]
     command = [sys.executable, "-m", "raftstorage", *arguments, *options]

@@ -10,14 +10,14 @@ from raftstorage.ops.backups.backup_set import BackupSet
 from raftstorage.ops.backups.cluster_restore import DatabasesRefused
 
 from tests.support.ledger import run, run_json
-from tests.unit.node.databases import Hosting, read, start_nodes, write
+from tests.unit.node.databases import Hosting, read, write
 
 pytestmark = pytest.mark.integration
 
 
 @pytest.fixture
-def hosting(tmp_path):
-    with start_nodes(tmp_path / "nodes", 1) as nodes, Hosting(nodes) as hosting:
+def hosting(nodes):
+    with Hosting(nodes) as hosting:
         yield hosting
 
 

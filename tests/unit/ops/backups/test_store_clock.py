@@ -5,8 +5,6 @@ from __future__ import annotations
 import os
 import shutil
 import time
-from collections.abc import Iterator
-from contextlib import closing
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 from typing import Any
@@ -28,13 +26,6 @@ from typer.testing import CliRunner
 from tests.support.in_process import Nodes
 
 pytestmark = pytest.mark.integration
-
-
-@pytest.fixture
-def nodes(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Nodes]:
-    with closing(Nodes(tmp_path, count=getattr(request, "param", 1))) as nodes:
-        nodes.wait_for_features()
-        yield nodes
 
 
 def open_archive(path: Path) -> Archive:
@@ -91,7 +82,7 @@ def test_a_doubt_that_no_lag_explains_survives_a_confirmation_and_a_prune(nodes:
     assert any(each.covers(period) for each in open_archive(slow_store).list_wrong_periods())
 
 
-@pytest.mark.parametrize("nodes", [3], indirect=True)
+@pytest.mark.nodes(count=3)
 def test_a_time_that_a_majority_has_confirmed_is_not_doubted(
     nodes: Nodes, slow_store: Path, wait_for: Any
 ) -> None:

@@ -3,7 +3,7 @@
 import os
 import shutil
 import time
-from contextlib import closing, nullcontext
+from contextlib import nullcontext
 
 import pytest
 from raftstorage.client import open as open_database
@@ -11,17 +11,14 @@ from raftstorage.client.backup.stores import BackupError
 from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.ops.sites.pairing import SiteCatalog
 
-from tests.support.in_process import Nodes
 from tests.unit.ops.backups.runs import commit_blob, read_manifest, run_cli
 
 pytestmark = pytest.mark.integration
 
 
 @pytest.fixture
-def addresses(tmp_path):
-    with closing(Nodes(tmp_path, count=1)) as nodes:
-        nodes.wait_for_features()
-        yield nodes.addresses
+def addresses(nodes):
+    return nodes.addresses
 
 
 @pytest.fixture

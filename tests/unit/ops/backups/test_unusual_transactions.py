@@ -24,8 +24,8 @@ pytestmark = pytest.mark.integration
 
 
 @pytest.fixture
-def hosting(tmp_path):
-    with start_nodes(tmp_path / "nodes", 1) as nodes, Hosting(nodes) as hosting:
+def hosting(nodes):
+    with Hosting(nodes) as hosting:
         hosting.catalog.create(["a", "b"])
         yield hosting
 

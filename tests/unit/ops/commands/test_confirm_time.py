@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -13,13 +11,6 @@ from tests.support.in_process import Nodes
 from tests.support.ledger import run
 
 pytestmark = pytest.mark.integration
-
-
-@pytest.fixture
-def nodes(tmp_path: Path) -> Iterator[Nodes]:
-    with closing(Nodes(tmp_path / "nodes", count=1)) as nodes:
-        nodes.wait_for_features()
-        yield nodes
 
 
 def test_the_preview_covers_all_databases_if_the_trusted_time_changes(nodes: Nodes) -> None:

@@ -7,7 +7,7 @@ from raftstorage.ops.connect.clusters import open_cluster
 from typer.testing import CliRunner
 
 from tests.support.in_process import SECONDS
-from tests.unit.node.databases import Hosting, start_nodes
+from tests.unit.node.databases import Hosting
 
 pytestmark = pytest.mark.integration
 
@@ -28,8 +28,8 @@ COMMANDS = {
 
 
 @pytest.fixture(scope="module")
-def hosting(tmp_path_factory):
-    with start_nodes(tmp_path_factory.mktemp("looking"), 1) as nodes, Hosting(nodes) as hosting:
+def hosting(shared_nodes):
+    with Hosting(shared_nodes) as hosting:
         yield hosting
 
 

@@ -17,7 +17,7 @@ from ZODB.utils import p64, z64
 
 from tests.support.commits import commit
 from tests.support.in_process import SECONDS
-from tests.unit.node.databases import Hosting, start_nodes
+from tests.unit.node.databases import Hosting
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux enforces the limit")
 
@@ -37,8 +37,8 @@ LARGE_CALL = b"cbuiltins\nbytearray\n(I%d\ntR" % (1 << 29)
 
 
 @pytest.fixture
-def hosting(tmp_path):
-    with start_nodes(tmp_path, 1) as nodes, Hosting(nodes) as hosting:
+def hosting(nodes):
+    with Hosting(nodes) as hosting:
         yield hosting
 
 

@@ -82,13 +82,6 @@ raftstorage.client.ClientStorage(f"embedded:{sys.argv[1]}").close()
 """
 
 
-@pytest.fixture(scope="module")
-def node(tmp_path_factory):
-    with closing(Nodes(tmp_path_factory.mktemp("node"), count=1)) as nodes:
-        nodes.wait_for_features()
-        yield nodes
-
-
 @pytest.fixture
 def accepted(monkeypatch):
     """The connections that nodes have accepted."""
@@ -98,9 +91,9 @@ def accepted(monkeypatch):
 
 
 @pytest.mark.parametrize("script", [FORK, GEVENT], ids=["fork", "gevent"])
-def test_a_catalog_works_in_any_process(node, script):
+def test_a_catalog_works_in_any_process(shared_nodes, script):
     done = subprocess.run(
-        [sys.executable, "-c", script, node.addresses], capture_output=True, text=True, timeout=120
+        [sys.executable, "-c", script, shared_nodes.addresses], capture_output=True, text=True, timeout=120
     )
     assert (done.returncode, done.stdout, done.stderr) == (0, "3\n", "")
 
@@ -118,27 +111,29 @@ def test_an_application_does_not_start_grpcio(tmp_path):
 
 
 @pytest.mark.parametrize("module", ["raftstorage", "raftstorage.ops.cli"], ids=["python -m", "job"])
-def test_the_command_starts_grpcio(node, module):
+def test_the_command_starts_grpcio(shared_nodes, module):
     program = f"import runpy; runpy.run_module({module!r}, run_name='__main__')"
-    assert run_watched(program, "member", "list", node.addresses, "--timeout=100")
+    assert run_watched(program, "member", "list", shared_nodes.addresses, "--timeout=100")
 
 
-def test_a_shell_runs_the_code_of_an_application_without_grpcio(node):
-    script = f"from raftstorage.client.cluster.catalog import Catalog; Catalog({node.addresses!r}).list()"
-    assert not run_watched("from raftstorage.ops.cli import app; app()", "shell", node.addresses, "-c", script)
+def test_a_shell_runs_the_code_of_an_application_without_grpcio(shared_nodes):
+    script = f"from raftstorage.client.cluster.catalog import Catalog; Catalog({shared_nodes.addresses!r}).list()"
+    assert not run_watched(
+        "from raftstorage.ops.cli import app; app()", "shell", shared_nodes.addresses, "-c", script
+    )
 
 
 @pytest.mark.parametrize("has_abstract_sockets", sorted({False, sys.platform == "linux"}))
-def test_a_channel_does_not_reconnect(node, accepted, has_abstract_sockets, monkeypatch):
+def test_a_channel_does_not_reconnect(shared_nodes, accepted, has_abstract_sockets, monkeypatch):
     monkeypatch.setattr(grpcio_channels, "_HAS_ABSTRACT_SOCKETS", has_abstract_sockets)
     monkeypatch.setenv("grpc_proxy", "http://127.0.0.1:1")
 
     async def work():
-        channel = await open_admin_channel({node.addresses: None}, None, 60)
+        channel = await open_admin_channel({shared_nodes.addresses: None}, None, 60)
         async with channel.resources:
             assert (await channel.stub.Members(pb.MembersRequest())).leader_id == 1
             before = len(accepted)
-            node.call(lambda: [each.abort(ConnectionError()) for each in accepted])
+            shared_nodes.call(lambda: [each.abort(ConnectionError()) for each in accepted])
             await until(lambda: not channel.is_open())
             for _ in range(2):
                 with pytest.raises(grpc.aio.AioRpcError) as failed:
@@ -167,7 +162,7 @@ def test_another_process_cannot_take_the_connection(monkeypatch):
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux has abstract sockets")
-def test_the_local_name_stays_taken_while_grpcio_may_reconnect(node, accepted, monkeypatch):
+def test_the_local_name_stays_taken_while_grpcio_may_reconnect(shared_nodes, accepted, monkeypatch):
     names, create = [], grpcio_channels.unix_socket
     monkeypatch.setattr(grpcio_channels, "unix_socket", lambda path: names.append(path) or create(path))
 
@@ -178,9 +173,9 @@ def test_the_local_name_stays_taken_while_grpcio_may_reconnect(node, accepted, m
         return False
 
     async def work():
-        channel = await open_admin_channel({node.addresses: None}, None, 60)
+        channel = await open_admin_channel({shared_nodes.addresses: None}, None, 60)
         async with channel.resources:
-            node.call(lambda: [each.abort(ConnectionError()) for each in accepted])
+            shared_nodes.call(lambda: [each.abort(ConnectionError()) for each in accepted])
             await until(lambda: not channel.is_open())
             assert not all(map(is_free, names))
         assert all(map(is_free, names))
@@ -206,13 +201,13 @@ def test_a_command_accepts_the_keys_that_a_session_accepts(tmp_path, key):
         asyncio.run(work(nodes.addresses))
 
 
-def test_a_change_that_was_not_sent_is_sent_on_a_new_connection(node, accepted, monkeypatch):
+def test_a_change_that_was_not_sent_is_sent_on_a_new_connection(shared_nodes, accepted, monkeypatch):
     """A proxy that reloads its configuration sends GOAWAY between the search for the leader and the change."""
     send_change, attempts = members._send_change, []
 
     def send_after_reload(client, leader, *args):
         if not attempts:
-            node.call(lambda: [(each.http2.send_goaway(), each.flush()) for each in accepted])
+            shared_nodes.call(lambda: [(each.http2.send_goaway(), each.flush()) for each in accepted])
             while client._channels[leader].is_open():  # until grpcio has seen the GOAWAY
                 with suppress(grpc.aio.AioRpcError):
                     client.call_connected(leader, "Members", pb.MembersRequest(), 60)
@@ -220,7 +215,9 @@ def test_a_change_that_was_not_sent_is_sent_on_a_new_connection(node, accepted, 
         return send_change(client, leader, *args)
 
     monkeypatch.setattr(members, "_send_change", send_after_reload)
-    reply = members.call_leader([node.addresses], 60, "TransferLeader", pb.TransferLeaderRequest(to_node=1))
+    reply = members.call_leader(
+        [shared_nodes.addresses], 60, "TransferLeader", pb.TransferLeaderRequest(to_node=1)
+    )
     assert (type(reply), len(attempts)) == (pb.TransferLeaderReply, 2)
 
 
@@ -229,7 +226,9 @@ def test_a_change_that_was_not_sent_is_sent_on_a_new_connection(node, accepted, 
     [("GOAWAY before", True), ("REFUSED_STREAM", False), ("GOAWAY after", False), ("CANCEL", False), ("", False)],
 )
 @pytest.mark.parametrize("uses_grpcio", [True, False], ids=["command", "application"])
-def test_a_change_is_repeated_only_if_a_goaway_excludes_it(node, monkeypatch, frame, is_repeated, uses_grpcio):
+def test_a_change_is_repeated_only_if_a_goaway_excludes_it(
+    shared_nodes, monkeypatch, frame, is_repeated, uses_grpcio
+):
     """A mock of a proxy answers the first two copies of the change with a frame.
 
     HAProxy sends REFUSED_STREAM if the node has received the change, and its connection then breaks.
@@ -255,7 +254,7 @@ def test_a_change_is_repeated_only_if_a_goaway_excludes_it(node, monkeypatch, fr
 
     monkeypatch.setattr(Server, "start_call", intercept)
     with nullcontext() if is_repeated else pytest.raises(CommandError, match="check `raftstorage member list`"):
-        members.call_leader([node.addresses], 60, "TransferLeader", pb.TransferLeaderRequest(to_node=1))
+        members.call_leader([shared_nodes.addresses], 60, "TransferLeader", pb.TransferLeaderRequest(to_node=1))
     assert len(copies) == (3 if is_repeated else 1)
 
 
