@@ -17,7 +17,6 @@ from raftstorage.proto.transport.channels import CommandAccess
 
 from tests.support.channels import command_channel
 from tests.support.in_process import SECONDS, Nodes
-from tests.support.in_process import start_nodes as start_nodes
 
 
 class Hosting(ExitStack):

@@ -11,8 +11,9 @@ from raftstorage.proto.admin_pb2 import Copy, Followed
 from raftstorage.proto.storage_pb2 import Subscription
 from raftstorage.proto.tids import Z64
 
+from tests.support.in_process import start_nodes
 from tests.support.ledger import run
-from tests.unit.node.databases import Hosting, start_nodes, write
+from tests.unit.node.databases import Hosting, write
 
 MINUTE, HOUR, DAY = 60, 3600, 86_400
 NOW, TID = 100 * DAY, (1).to_bytes(8)

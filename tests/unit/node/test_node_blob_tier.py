@@ -33,8 +33,8 @@ from ZODB.POSException import StorageError
 
 from tests.support.blob_tier import Site, run
 from tests.support.certificates import Authority
-from tests.support.in_process import SECONDS
-from tests.unit.node.databases import Hosting, start_nodes, write
+from tests.support.in_process import SECONDS, start_nodes
+from tests.unit.node.databases import Hosting, write
 
 pytestmark = pytest.mark.integration
 

@@ -10,8 +10,9 @@ from raftstorage.client.cluster.calls.admin import subscribe
 from raftstorage.ops.commands.restore import begin_initial_restore
 from raftstorage.proto import storage_pb2 as pb
 
+from tests.support.in_process import start_nodes
 from tests.support.ledger import run
-from tests.unit.node.databases import Hosting, read, start_nodes, write
+from tests.unit.node.databases import Hosting, read, write
 
 pytestmark = pytest.mark.integration
 

@@ -41,9 +41,9 @@ from tests.support.certificates import Authority
 from tests.support.channels import open_relay
 from tests.support.commands import COMMAND, ForkedProcess, run_command
 from tests.support.gated_cluster import start_gated_nodes
-from tests.support.in_process import SECONDS
+from tests.support.in_process import SECONDS, start_nodes
 from tests.support.polling import wait_for
-from tests.unit.node.databases import read, start_nodes, write
+from tests.unit.node.databases import read, write
 
 pytestmark = pytest.mark.integration
 

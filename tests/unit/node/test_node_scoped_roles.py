@@ -32,8 +32,8 @@ from ZODB.blob import Blob
 from ZODB.Connection import TransactionMetaData
 
 from tests.support.certificates import Authority
-from tests.support.in_process import SECONDS, Nodes
-from tests.unit.node.databases import Hosting, read, start_nodes, write
+from tests.support.in_process import SECONDS, Nodes, start_nodes
+from tests.unit.node.databases import Hosting, read, write
 
 pytestmark = pytest.mark.integration
 

@@ -17,8 +17,8 @@ from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.addresses import FallbackName
 from typer.testing import CliRunner
 
-from tests.support.in_process import SECONDS, Nodes
-from tests.unit.node.databases import Hosting, read, start_nodes, write
+from tests.support.in_process import SECONDS, Nodes, start_nodes
+from tests.unit.node.databases import Hosting, read, write
 
 pytestmark = pytest.mark.integration
 

@@ -21,9 +21,9 @@ from raftstorage.proto.transport.tls import client_access
 from ZODB.blob import Blob
 
 from tests.support.certificates import Authority
-from tests.support.in_process import SECONDS
+from tests.support.in_process import SECONDS, start_nodes
 from tests.support.wire import WireSession, commit
-from tests.unit.node.databases import Hosting, start_nodes, write
+from tests.unit.node.databases import Hosting, write
 
 pytestmark = pytest.mark.integration
 

@@ -21,8 +21,8 @@ from raftstorage.proto.util import files
 from ZODB.FileStorage import FileStorage
 
 from tests.support.blob_tier import Site, run
+from tests.support.in_process import start_nodes
 from tests.support.power_cuts import PowerCutModel
-from tests.unit.node.databases import start_nodes
 
 pytestmark = pytest.mark.integration
 

@@ -24,7 +24,8 @@ from transaction import TransactionManager
 from ZODB.blob import Blob
 from ZODB.FileStorage import FileStorage
 
-from tests.unit.node.databases import Hosting, start_nodes, write
+from tests.support.in_process import start_nodes
+from tests.unit.node.databases import Hosting, write
 
 pytestmark = pytest.mark.integration
 

@@ -7,7 +7,8 @@ from raftstorage.client import NoSuchDatabase, WrongCluster
 from raftstorage.client import open as open_database
 from raftstorage.client.objects import change_feed
 
-from tests.unit.node.databases import Hosting, start_nodes
+from tests.support.in_process import start_nodes
+from tests.unit.node.databases import Hosting
 
 pytestmark = pytest.mark.integration
 

@@ -9,7 +9,7 @@ from raftstorage.client import Blob, ClientDisconnected
 from raftstorage.client import open as open_database
 from raftstorage.client.storage import private_directory
 
-from tests.unit.node.databases import start_nodes
+from tests.support.in_process import start_nodes
 
 pytestmark = pytest.mark.integration
 

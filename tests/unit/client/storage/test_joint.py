@@ -44,8 +44,8 @@ from ZODB.MappingStorage import MappingStorage
 from ZODB.POSException import ConflictError, ReadConflictError, ReadOnlyError, StorageTransactionError
 from ZODB.serialize import referencesf
 
-from tests.support.in_process import Nodes
-from tests.unit.node.databases import Hosting, read, start_nodes, write
+from tests.support.in_process import Nodes, start_nodes
+from tests.unit.node.databases import Hosting, read, write
 
 pytestmark = [pytest.mark.integration, pytest.mark.nodes(count=3)]
 

@@ -17,7 +17,7 @@ from raftstorage.client.cluster.loop import shared_loop
 from raftstorage.client.locks import FileLock
 from transaction import TransactionManager
 
-from tests.unit.node.databases import start_nodes
+from tests.support.in_process import start_nodes
 
 pytestmark = pytest.mark.integration
 

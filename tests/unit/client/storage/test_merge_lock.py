@@ -21,7 +21,7 @@ from ZODB.POSException import ConflictError
 from ZODB.tests.StorageTestBase import zodb_pickle
 from ZODB.utils import z64
 
-from tests.unit.node.databases import start_nodes
+from tests.support.in_process import start_nodes
 
 pytestmark = [pytest.mark.integration, pytest.mark.nodes(lease_ms=600_000)]
 

@@ -28,11 +28,13 @@ from raftstorage.ops.local import free_ports
 from transaction.interfaces import TransientError
 from ZODB.POSException import ConflictError, StorageTransactionError
 
-from tests.support.in_process import SECONDS
-from tests.unit.node.databases import start_nodes
+from tests.support.in_process import SECONDS, start_nodes
+
+OPTIONS = {"max_reservation_ms": 600_000, "lease_ms": 1000}
 
 pytestmark = [
     pytest.mark.integration,
+    pytest.mark.nodes(count=3, **OPTIONS),
     pytest.mark.filterwarnings("ignore:This process .* is multi-threaded:DeprecationWarning"),
 ]
 
@@ -50,14 +52,7 @@ EVENTS = {
     "fork": (COMMITS,),
     "close": (TransientError, StorageTransactionError),
 }
-OPTIONS = {"max_reservation_ms": 600_000, "lease_ms": 1000}
 _names = (f"db{number}" for number in itertools.count())
-
-
-@pytest.fixture(scope="module")
-def three_nodes(tmp_path_factory):
-    with start_nodes(tmp_path_factory.mktemp("nodes"), 3, **OPTIONS) as nodes:
-        yield nodes
 
 
 class Site:
@@ -156,7 +151,7 @@ def site(request, tmp_path, event, monkeypatch):
         with start_nodes(tmp_path, 1, **OPTIONS) as nodes:
             yield Site(nodes, tmp_path, copies_disk=True)
     else:
-        yield Site(request.getfixturevalue("three_nodes"), tmp_path, copies_disk=False)
+        yield Site(request.getfixturevalue("shared_nodes"), tmp_path, copies_disk=False)
 
 
 def reserve_report(db):

@@ -14,7 +14,8 @@ from raftstorage.node.process.stalls import LOG_INTERVAL_SECONDS, MAX_LAG_WINDOW
 from raftstorage.node.service.reads.scheduler import ReadScheduler
 from raftstorage.node.transactions.coordinator import Coordinator
 
-from tests.unit.node.databases import Hosting, start_nodes, write
+from tests.support.in_process import start_nodes
+from tests.unit.node.databases import Hosting, write
 
 
 def test_every_reader_sees_the_maximum_lag() -> None:

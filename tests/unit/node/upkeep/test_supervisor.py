@@ -33,7 +33,8 @@ from ZODB.POSException import ReadOnlyError
 
 from tests.support import in_process
 from tests.support.certificates import Authority
-from tests.unit.node.databases import Hosting, start_nodes, write
+from tests.support.in_process import start_nodes
+from tests.unit.node.databases import Hosting, write
 from tests.unit.node.upkeep.helpers import upkeep
 
 pytestmark = pytest.mark.integration

@@ -37,10 +37,10 @@ from raftstorage.proto.tids import Z64, timestamp_tid
 from typer.testing import CliRunner
 
 from tests.support import polling
-from tests.support.in_process import SECONDS
+from tests.support.in_process import SECONDS, start_nodes
 from tests.support.ledger import run
 from tests.unit.helm.prometheus import RULES, promtool
-from tests.unit.node.databases import Hosting, start_nodes, write
+from tests.unit.node.databases import Hosting, write
 from tests.unit.node.upkeep.helpers import upkeep
 
 pytestmark = pytest.mark.integration

@@ -8,9 +8,9 @@ from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.ops.connect.clusters import open_cluster
 from raftstorage.ops.sites.replicator import Replicator
 
-from tests.support.in_process import SECONDS
+from tests.support.in_process import SECONDS, start_nodes
 from tests.support.ledger import run
-from tests.unit.node.databases import start_nodes, write
+from tests.unit.node.databases import write
 
 
 class MovingSite(ExitStack):

@@ -5,8 +5,9 @@ import shutil
 import pytest
 from raftstorage.node.datadir.force_new_cluster import open_for_recovery
 
+from tests.support.in_process import start_nodes
 from tests.support.ledger import run, run_json
-from tests.unit.node.databases import Hosting, start_nodes, write
+from tests.unit.node.databases import Hosting, write
 
 pytestmark = pytest.mark.integration
 

@@ -15,8 +15,8 @@ from zc.zlibstorage import ServerZlibStorage
 from ZEO.StorageServer import StorageServer
 from ZODB.POSException import ConflictError
 
+from tests.support.in_process import start_nodes
 from tests.support.ledger import run
-from tests.unit.node.databases import start_nodes
 
 pytestmark = pytest.mark.integration
 

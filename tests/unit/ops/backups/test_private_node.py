@@ -25,10 +25,9 @@ from raftstorage.ops.backups.restore import restore_into
 from raftstorage.ops.backups.restore_targets import restore_to_cluster, restore_to_directory, select_one
 from raftstorage.proto import BLOB_CHUNK_BYTES
 
-from tests.support.in_process import SECONDS
+from tests.support.in_process import SECONDS, start_nodes
 from tests.support.ledger import run
 from tests.support.polling import wait_for
-from tests.unit.node.databases import start_nodes
 
 pytestmark = [pytest.mark.integration, pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")]
 

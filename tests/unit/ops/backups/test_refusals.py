@@ -26,8 +26,8 @@ from raftstorage.proto.stores.interface import BACKUP_KEY_VARIABLE
 from raftstorage.proto.tids import Z64
 from typer.testing import CliRunner
 
-from tests.support.in_process import SECONDS
-from tests.unit.node.databases import Hosting, start_nodes, write
+from tests.support.in_process import SECONDS, start_nodes
+from tests.unit.node.databases import Hosting, write
 
 pytestmark = pytest.mark.integration
 

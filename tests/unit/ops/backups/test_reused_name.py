@@ -6,8 +6,9 @@ import pytest
 from raftstorage.client import open as open_database
 from raftstorage.client.backup.manifest import NoSuchMoment
 
+from tests.support.in_process import start_nodes
 from tests.support.ledger import run, run_json
-from tests.unit.node.databases import Hosting, start_nodes, write
+from tests.unit.node.databases import Hosting, write
 from tests.unit.ops.backups.moving_site import MovingSite
 
 pytestmark = pytest.mark.integration

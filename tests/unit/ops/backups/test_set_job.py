@@ -15,9 +15,9 @@ from raftstorage.ops.backups.set_job import BackupSetJob
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tids import Z64, next_tid
 
-from tests.support.in_process import SECONDS
+from tests.support.in_process import SECONDS, start_nodes
 from tests.support.ledger import run
-from tests.unit.node.databases import Hosting, start_nodes, write
+from tests.unit.node.databases import Hosting, write
 
 pytestmark = pytest.mark.integration
 

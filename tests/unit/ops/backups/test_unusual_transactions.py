@@ -16,9 +16,9 @@ from raftstorage.ops.backups.set_job import BackupSetJob
 from raftstorage.proto.tids import MAX_CLIENT_TID, Z64
 
 from tests.support.commits import commit
-from tests.support.in_process import SECONDS
+from tests.support.in_process import SECONDS, start_nodes
 from tests.support.ledger import run
-from tests.unit.node.databases import Hosting, start_nodes
+from tests.unit.node.databases import Hosting
 
 pytestmark = pytest.mark.integration
 

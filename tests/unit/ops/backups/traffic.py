@@ -15,9 +15,9 @@ from raftstorage.ops.backups.cleanup import GRACE_SECONDS
 from raftstorage.ops.backups.set_job import BackupSetJob
 from raftstorage.proto.tids import timestamp_tid
 
-from tests.support.in_process import SECONDS
+from tests.support.in_process import SECONDS, start_nodes
 from tests.support.mock_bucket import Bucket, serve_bucket
-from tests.unit.node.databases import Hosting, start_nodes, write
+from tests.unit.node.databases import Hosting, write
 from tests.unit.ops.backups.simulated_time import DAY, SimulatedTime
 
 LOCATION = "s3://backups/site"

@@ -21,9 +21,8 @@ from raftstorage.proto.stores.locations import open_blob_store
 from raftstorage.proto.tids import Z64
 from ZODB.blob import Blob
 
-from tests.support.in_process import SECONDS
+from tests.support.in_process import SECONDS, start_nodes
 from tests.support.ledger import run
-from tests.unit.node.databases import start_nodes
 
 DEFAULT, SHOP = NAMES = "1", "shop"
 #: The number of versions of each database in the backup. The database has one more.

@@ -20,8 +20,8 @@ from raftstorage.ops.sites.promote_all import ClusterPromotion
 from raftstorage.ops.sites.replicator import Replicator
 from raftstorage.proto import storage_pb2 as pb
 
-from tests.support.in_process import SECONDS
-from tests.unit.node.databases import Hosting, start_nodes, write
+from tests.support.in_process import SECONDS, start_nodes
+from tests.unit.node.databases import Hosting, write
 
 pytestmark = pytest.mark.integration
 

@@ -15,8 +15,8 @@ from raftstorage.proto.transport.tls import client_access
 
 from tests.support.certificates import Authority
 from tests.support.commands import run_command
-from tests.support.in_process import SECONDS
-from tests.unit.node.databases import Hosting, start_nodes, write
+from tests.support.in_process import SECONDS, start_nodes
+from tests.unit.node.databases import Hosting, write
 
 pytestmark = pytest.mark.integration
 

@@ -6,8 +6,7 @@ from raftstorage.ops.tier.cluster import TierCluster
 from raftstorage.proto.stores.directory import DirectoryStore
 
 from tests.support.blob_tier import Site
-from tests.support.in_process import SECONDS
-from tests.unit.node.databases import start_nodes
+from tests.support.in_process import SECONDS, start_nodes
 
 
 @pytest.fixture

@@ -17,8 +17,7 @@ from raftstorage.proto.stores.directory import DirectoryStore
 from raftstorage.proto.stores.interface import Unavailable
 from raftstorage.proto.tids import next_tid
 
-from tests.support.in_process import SECONDS
-from tests.unit.node.databases import start_nodes
+from tests.support.in_process import SECONDS, start_nodes
 
 pytestmark = pytest.mark.integration
 

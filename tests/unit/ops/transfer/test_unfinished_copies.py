@@ -38,7 +38,8 @@ from ZODB.blob import Blob
 from ZODB.FileStorage import FileStorage
 
 from tests.support import in_process
-from tests.unit.node.databases import Hosting, start_nodes, write
+from tests.support.in_process import start_nodes
+from tests.unit.node.databases import Hosting, write
 
 pytestmark = pytest.mark.integration
 
