@@ -43,9 +43,13 @@ def find_zeo_client(storage: Any) -> Any:
         return None
     client = method.__self__
     # RelStorage's `record_iternext` returns a cursor, and a server that fails to pickle it breaks the connection.
-    interfaces = getattr(client, "_info", {}).get("interfaces", ())
-    has_relstorage = any(module.startswith("relstorage.") for module, _ in interfaces)
+    has_relstorage = any(module.startswith("relstorage.") for module, _ in _list_interfaces(client))
     return client if client.supportsUndo() and not has_relstorage else None
+
+
+def _list_interfaces(client: Any) -> list[tuple[str, str]]:
+    """Return the module and the name of each interface of the server's storage."""
+    return list(getattr(client, "_info", {}).get("interfaces", ()))
 
 
 def read_undo_log(client: Any) -> Iterator[tuple[bytes, int]]:
@@ -120,14 +124,14 @@ class _Revisions:
 class _RecordCheck:
     """Checks the transactions of one iteration, in order.
 
-    Reading the index costs a round trip per object, so an incremental copy does it only for packed transactions,
-    or if bytes are missing.
+    Reading the index costs a round trip per object, so it waits for the first transaction whose size does not
+    show that it is complete.
     """
 
     def __init__(self, endpoint: Endpoint, client: Any, start: bytes) -> None:
         self._name = endpoint.name
         self._client = client
-        self._is_incremental = start > next_tid(Z64)
+        self._may_have_been_refused = start > next_tid(Z64)  # applies to the first transaction of a resumed copy
         self._is_wrapped = client is not endpoint.storage
         self._unwrapped: Iterator[Any] | None = None
         self._expects_exact_sizes = True
@@ -152,13 +156,31 @@ class _RecordCheck:
             self._revisions = self._read_index(next_tid(tid))
         elif self._revisions is None and is_packed:  # a pack keeps the revisions that were current at its time
             self._revisions = self._read_index(p64(self._tids[-1]) if self._tids else MAX_TID)
-        elif self._revisions is None and missing_bytes != 0 and not self._is_incremental:
+        elif self._may_have_been_refused and (missing_bytes != 0 or not self._has_stored_sizes(transaction)):
+            self._revisions = self._read_index(next_tid(tid))  # the omitted revision may no longer be current
+        elif self._revisions is None and missing_bytes != 0:
             self._revisions = self._read_index(MAX_TID)
+        self._may_have_been_refused = False
         if self._revisions is not None:
             for oid in self._revisions.pop_oids(tid).difference(record.oid for record in transaction):
                 if self._find_revision(oid, next_tid(tid)) == tid:  # no pack has removed the revision since
                     raise self._error(f"the server has omitted object {oid.hex()} from transaction {tid.hex()}")
         return missing_bytes == 0 or (is_packed and self.has_read_index and self._has_undo_log)
+
+    def _has_stored_sizes(self, transaction: Any) -> bool:
+        """Return False if the server may have decompressed a record, which can make up for an omitted record."""
+        if not any(name == "IStorageWrapper" for _, name in _list_interfaces(self._client)):
+            return True
+        with suppress(Exception):  # a pack has removed a revision, or the file is corrupt
+            return all(self._has_stored_size(record.oid, transaction.tid) for record in transaction)
+        return False
+
+    def _has_stored_size(self, oid: bytes, tid: bytes) -> bool:
+        count = 1
+        while len(history := self._client.history(oid, count)) == count and history[-1]["tid"] > tid:
+            count *= 2
+        size = {entry["tid"]: entry["size"] for entry in history}[tid]  # 0 for a back pointer or a deletion
+        return not size or bool(size == len(self._client.loadSerial(oid, tid)))
 
     def _count_missing_bytes(self, transaction: Any) -> int | None:
         """Return by how much the undo log's size exceeds what was read, or None if that log has no size."""

@@ -15,14 +15,19 @@ from raftstorage.ops.output.errors import CommandError
 from raftstorage.ops.transfer.copy import copy
 from raftstorage.ops.transfer.datafs_writer import open_target
 from raftstorage.ops.transfer.endpoints import open_source
+from zc.zlibstorage import compress
+from ZODB.Connection import TransactionMetaData
 from ZODB.FileStorage import FileIterator, FileStorage
+from ZODB.FileStorage.format import DATA_HDR_LEN
 from ZODB.POSException import UndoError
+from ZODB.utils import p64
 
 from tests.unit.ops.transfer.files import content, content_of, offsets
 
 FILE, COPY = Path("Data.fs"), Path("copy.fs")
 SECTION = "<filestorage>\n path Data.fs\n</filestorage>"
 ZLIB = "%import zc.zlibstorage\n<zlibstorage>\n{}\n</zlibstorage>"
+SERVER_ZLIB = ZLIB.replace("zlibstorage>", "serverzlibstorage>")
 HEX = "%import ZODB.tests\n<hexstorage>\n{}\n</hexstorage>"
 #: The offsets of bytes in a record header.
 FIELDS = {"transaction position": 31, "length": 39}
@@ -120,12 +125,13 @@ def test_a_server_with_relstorage_needs_no_check(keeps_history):
         assert run_copy() == []
 
 
-def test_an_incremental_copy_does_not_read_the_index(rng, monkeypatch):
-    create_source(rng)
+@pytest.mark.parametrize("wrapper", ["{}", SERVER_ZLIB], ids=["plain", "serverzlib"])
+def test_an_incremental_copy_does_not_read_the_index(wrapper, rng, monkeypatch):
+    create_source(rng, ZLIB)
     COPY.write_bytes(FILE.read_bytes()[: offsets(FILE)[-22]])
     calls = []
     monkeypatch.setattr(FileStorage, "record_iternext", calls.append)
-    with serve():
+    with serve(wrapper):
         assert (run_copy(), calls) == ([], [])
 
 
@@ -140,7 +146,33 @@ def test_without_sizes_current_revisions_are_checked_and_a_note_names_the_rest(c
         monkeypatch.setattr(FileStorage, "undoLog", mock_undo_log_during_pack)
     with serve(wrapper):
         flip_bit(record := list_records()[-1])
-        with pytest.raises(CommandError, match="omitted"):
-            run_copy()
+        for _ in ("first", "resumed"):
+            with pytest.raises(CommandError, match="omitted"):
+                run_copy()
         flip_bit(record)
         assert "all old revisions and deletions of" in run_copy(verify=True)[-1]
+
+
+@pytest.mark.parametrize("is_replaced", [False, True], ids=["current", "replaced"])
+@pytest.mark.parametrize("missing_bytes", [-100, 0, 100])
+def test_a_resumed_copy_stops_whatever_size_decompression_gives(missing_bytes, is_replaced, rng):
+    def commit(*records):
+        storage.tpc_begin(transaction := TransactionMetaData())
+        for number, data in enumerate(records):
+            storage.store(p64(number), storage.lastTransaction(), data, "", transaction)
+        storage.tpc_vote(transaction)
+        storage.tpc_finish(transaction)
+
+    sent = b"x" * 1000
+    omitted = rng.randbytes(len(sent) - len(compress(sent)) - DATA_HDR_LEN + missing_bytes)
+    with closing(ZODB.config.storageFromString(ZLIB.format(SECTION))) as storage:
+        commit(b"a", b"b")
+        COPY.write_bytes(before := FILE.read_bytes())
+        commit(sent, omitted)
+        if is_replaced:
+            commit(b"c", b"d")
+    with serve(ZLIB):
+        flip_bit(list_records()[3])
+        with pytest.raises(CommandError, match="omitted"):
+            run_copy()
+    assert COPY.read_bytes() == before
