@@ -29,7 +29,7 @@ This list says what each stand-in replaces, and which test modules cover the rea
 - The Raft tests' node, `MemoryLog`
   Replaces: The driver and the log.
   Tests: `test_driver`, `test_wal_properties`, the simulator.
-- `FakeDriver`, `FakeCluster`, `ModelCluster`
+- `MockLeader`, `MockDriver`, `FakeCluster`, `ModelCluster`
   Replaces: The driver, or all nodes.
   Tests: The simulator, `test_failover`, the conformance suites.
 - The `tier` simulator's bucket

@@ -24,7 +24,7 @@ from tests.support.fuzzing import explore
 from tests.support.memory_store import MemoryStore
 from tests.unit.node.engine.blob_commands import DATA, upload, with_blob
 from tests.unit.node.engine.machine import EngineMachine
-from tests.unit.node.pack.fake_node import record
+from tests.unit.node.pack.harness import record
 
 
 def finish(verification: DatabaseScan) -> tuple[bytes, list[str]]:

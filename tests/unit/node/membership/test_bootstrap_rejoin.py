@@ -17,8 +17,8 @@ from raftstorage.node.wal import Wal
 from raftstorage.proto import admin_pb2 as pb
 
 
-class Leader:
-    """A fake leader of a cluster that has no other member. It responds at every address."""
+class MockAdminStub:
+    """A mock of the Admin service of a cluster's only member. It responds at every address."""
 
     def __init__(self, cluster_id: str) -> None:
         self._cluster_id = cluster_id
@@ -43,8 +43,8 @@ def test_an_initial_member_rejoins_only_if_its_log_is_empty(
     options = NodeOptions(1, tmp_path, {1: "a:1", 2: "b:1"}, rejoin=True)
 
     @asynccontextmanager
-    async def admin_at(address: str, **ignored: Any) -> AsyncIterator[Leader]:
-        yield Leader(options.identity().cluster_id if same else "f" * 32)
+    async def admin_at(address: str, **ignored: Any) -> AsyncIterator[MockAdminStub]:
+        yield MockAdminStub(options.identity().cluster_id if same else "f" * 32)
 
     monkeypatch.setattr(join, "connect_admin", admin_at)
     directory = NodeDirectory.open(tmp_path)
@@ -64,8 +64,8 @@ def test_a_node_bootstrapped_alone_does_not_lead_alongside_the_real_cluster(
     options = NodeOptions(1, tmp_path, {1: "a:1"}, rejoin=True, ask=("b:1",))
 
     @asynccontextmanager
-    async def admin_at(address: str, **ignored: Any) -> AsyncIterator[Leader]:
-        yield Leader(options.identity().cluster_id)
+    async def admin_at(address: str, **ignored: Any) -> AsyncIterator[MockAdminStub]:
+        yield MockAdminStub(options.identity().cluster_id)
 
     monkeypatch.setattr(join, "connect_admin", admin_at)
     directory = NodeDirectory.open(tmp_path)

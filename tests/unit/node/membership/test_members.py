@@ -138,7 +138,7 @@ def test_a_lost_voter_is_replaced_before_lost_learners_at_the_same_address() -> 
     assert asyncio.run(MembershipManager(cast(Any, driver)).admit("here:1", NEW, 1)) == (existing[2], 2)
 
 
-def mock_leader(lag: int = 0) -> Mock:
+def mock_membership_driver(lag: int = 0) -> Mock:
     """Return a mock driver that leads the voters 1 to 3 and the learner 4. Voter 3 has the address of voter 2."""
     voters = (Member(node, address=address) for node, address in {1: "a:1", 2: "b:1", 3: "b:1"}.items())
     membership = Membership((*voters, Member(4, MemberRole.LEARNER, "d:1")), highest_id=4)
@@ -170,7 +170,7 @@ def apply_proposal(driver: Mock, term: int) -> None:
     ],
 )
 def test_what_a_promotion_proposes(node, replaces, lag, old_node, expected):
-    driver = mock_leader(lag)
+    driver = mock_membership_driver(lag)
     members = MembershipManager(driver)
     members.record_member_info(Member(2, version=1))
     if old_node:
@@ -191,7 +191,7 @@ def test_what_a_promotion_proposes(node, replaces, lag, old_node, expected):
 @pytest.mark.parametrize("event", ["overwritten", "deposed", "deposed while joint"])
 def test_a_change_with_an_unknown_outcome_is_not_reported_as_done(event):
     async def work():
-        driver, change = mock_leader(), Change(promote=frozenset({4}))
+        driver, change = mock_membership_driver(), Change(promote=frozenset({4}))
         task = asyncio.create_task(MembershipManager(driver).change(change))
         await asyncio.sleep(0)
         if event == "overwritten":

@@ -14,19 +14,19 @@ from tests.simulation.mutants import packs as mutants
 from tests.support.engine_commands import p64, run
 from tests.support.engines import MemoryEngine, StoreEngine
 from tests.support.memory_store import MemoryStore
-from tests.unit.node.pack import fake_node
-from tests.unit.node.pack.fake_node import TWO, Node, leading, record
+from tests.unit.node.pack import harness
+from tests.unit.node.pack.harness import TWO, PackerNode, leading, record
 
 
 @pytest.fixture
-def node() -> Node:
+def node() -> PackerNode:
     return leading()
 
 
 # ---- what is collected ---------------------------------------------------------------------------------------
 
 
-def test_unreachable_objects_are_collected(node: Node) -> None:
+def test_unreachable_objects_are_collected(node: PackerNode) -> None:
     node.write({0: [1, 2], 1: [3], 2: [], 3: [1], 4: [5], 5: [4, 1], 6: []})
     assert node.pack() is None
     node.apply()
@@ -39,7 +39,7 @@ def test_unreachable_objects_are_collected(node: Node) -> None:
     assert len(list(node.engine.state.store.scan("records", b""))) == 4
 
 
-def test_pack_without_gc_collects_nothing(node: Node) -> None:
+def test_pack_without_gc_collects_nothing(node: PackerNode) -> None:
     node.write({0: [1], 1: [], 9: []})
     node.write({1: []})
     node.pack(collect=False)
@@ -49,7 +49,7 @@ def test_pack_without_gc_collects_nothing(node: Node) -> None:
     assert (node.packer.state().removed_records, node.packer.state().removed_objects) == (1, 0)
 
 
-def test_objects_reachable_only_before_the_pack_are_garbage(node: Node) -> None:
+def test_objects_reachable_only_before_the_pack_are_garbage(node: PackerNode) -> None:
     node.write({0: [1], 1: [2], 2: []})
     node.write({0: []})
     node.pack()
@@ -57,7 +57,7 @@ def test_objects_reachable_only_before_the_pack_are_garbage(node: Node) -> None:
     assert node.objects() == {0}
 
 
-def test_objects_newer_than_the_pack_are_kept_with_their_references(node: Node) -> None:
+def test_objects_newer_than_the_pack_are_kept_with_their_references(node: PackerNode) -> None:
     tid = node.write({0: [1], 1: [], 5: [6], 6: [7], 7: [], 8: []})
     node.write({5: [6]})  # This object is unreferenced, but it is newer than the pack.
     node.pack(tid=tid)
@@ -65,7 +65,7 @@ def test_objects_newer_than_the_pack_are_kept_with_their_references(node: Node) 
     assert node.objects() == {0, 1, 5, 6, 7}
 
 
-def test_a_deletion_since_the_pack_does_not_hide_the_rest_of_its_transaction(node: Node) -> None:
+def test_a_deletion_since_the_pack_does_not_hide_the_rest_of_its_transaction(node: PackerNode) -> None:
     tid = node.write({0: [1], 1: [], 5: [6], 6: [], 7: []})
     transaction = pb.Transaction()
     transaction.records.add(oid=p64(1), base_serial=tid, no_data=True)
@@ -77,7 +77,7 @@ def test_a_deletion_since_the_pack_does_not_hide_the_rest_of_its_transaction(nod
     assert node.objects() == {0, 2, 5, 6}
 
 
-def test_objects_reachable_at_the_pack_tid_are_kept(node: Node) -> None:
+def test_objects_reachable_at_the_pack_tid_are_kept(node: PackerNode) -> None:
     """Historical reads at the pack tid, and undo of later transactions, need these objects."""
     tid = node.write({0: [1], 1: [2], 2: []})
     node.write({0: []})
@@ -86,7 +86,7 @@ def test_objects_reachable_at_the_pack_tid_are_kept(node: Node) -> None:
     assert node.objects() == {0, 1, 2}
 
 
-def test_references_of_a_deleted_object_are_not_followed(node: Node) -> None:
+def test_references_of_a_deleted_object_are_not_followed(node: PackerNode) -> None:
     node.write({0: [1], 1: [2], 2: []})
     node.delete(1)
     node.pack()
@@ -97,7 +97,7 @@ def test_references_of_a_deleted_object_are_not_followed(node: Node) -> None:
 
 @pytest.mark.parametrize("pieces", [0, 1], ids=["one entry", "in fragments"])
 @pytest.mark.parametrize("applied", [True, False], ids=["applied", "in flight"])
-def test_objects_referenced_by_concurrent_commits_are_kept(node: Node, pieces: int, applied: bool) -> None:
+def test_objects_referenced_by_concurrent_commits_are_kept(node: PackerNode, pieces: int, applied: bool) -> None:
     node.write({0: [1], 1: [], 5: [6], 6: [], 7: [], 8: [9], 9: []})
     node.pack()
     node.apply()
@@ -111,7 +111,7 @@ def test_objects_referenced_by_concurrent_commits_are_kept(node: Node, pieces: i
     assert node.objects() == {0, 1, 5, 6}
 
 
-def test_commits_in_flight_at_the_start_are_marked(node: Node) -> None:
+def test_commits_in_flight_at_the_start_are_marked(node: PackerNode) -> None:
     node.write({0: [1], 1: [], 5: [6], 6: [], 7: []})
     node.pack()
     node.write({1: [5]}, apply=False)
@@ -124,7 +124,7 @@ def test_commits_in_flight_at_the_start_are_marked(node: Node) -> None:
 
 
 @pytest.mark.parametrize("visited", [0, 2], ids=["before marking", "while marking"])
-def test_commits_beyond_the_buffer_limit_are_read_from_the_engine(node: Node, visited: int) -> None:
+def test_commits_beyond_the_buffer_limit_are_read_from_the_engine(node: PackerNode, visited: int) -> None:
     node.write({0: [1], 1: [], 5: [6], 6: [], 7: []})
     node.pack()
     node.apply()
@@ -137,7 +137,7 @@ def test_commits_beyond_the_buffer_limit_are_read_from_the_engine(node: Node, vi
     assert node.objects() == {0, 1, 5, 6}
 
 
-def test_removal_completes_after_a_restart_at_any_write(node: Node) -> None:
+def test_removal_completes_after_a_restart_at_any_write(node: PackerNode) -> None:
     """A follower tries to remove records after every entry, so also before the garbage is known."""
     store, entries = MemoryStore(), []
     follower, apply = StoreEngine(store), node.engine.apply
@@ -163,7 +163,7 @@ def test_removal_completes_after_a_restart_at_any_write(node: Node) -> None:
         assert [key for key, _ in store.scan("records", b"")] == [p64(0) + tid, p64(1) + tid]
 
 
-def test_garbage_is_proposed_in_ascending_batches(node: Node) -> None:
+def test_garbage_is_proposed_in_ascending_batches(node: PackerNode) -> None:
     node.write({0: []})
     for base in range(0, 2000, 500):
         node.write({oid: [] for oid in range(base + 1, base + 501)})
@@ -182,7 +182,7 @@ def test_garbage_is_proposed_in_ascending_batches(node: Node) -> None:
     assert node.objects() == {0}
 
 
-def test_a_large_record_is_read_in_steps(node: Node) -> None:
+def test_a_large_record_is_read_in_steps(node: PackerNode) -> None:
     node.write({0: range(1, 30_001), 30_000: []})
     node.pack()
     node.apply()
@@ -193,10 +193,10 @@ def test_a_large_record_is_read_in_steps(node: Node) -> None:
 
 
 @pytest.mark.parametrize("data", [b"no pickle", b"N.U\x03abcQ."])
-def test_unreadable_record_ends_gc_but_not_the_pack(node: Node, data: bytes) -> None:
+def test_unreadable_record_ends_gc_but_not_the_pack(node: PackerNode, data: bytes) -> None:
     node.write({0: [1], 1: [], 5: []})
     node.write({1: []})
-    with mock.patch.object(fake_node, "record", lambda *oids: data):
+    with mock.patch.object(harness, "record", lambda *oids: data):
         node.write({1: []})
     node.pack()
     node.finish()
@@ -210,7 +210,7 @@ def test_unreadable_record_ends_gc_but_not_the_pack(node: Node, data: bytes) -> 
     assert (node.objects(), node.packer.state().problem) == ({0, 1}, "")
 
 
-def test_database_without_a_root_has_no_garbage(node: Node) -> None:
+def test_database_without_a_root_has_no_garbage(node: PackerNode) -> None:
     node.write({1: [2], 2: []})
     node.pack()
     node.finish()
@@ -218,7 +218,7 @@ def test_database_without_a_root_has_no_garbage(node: Node) -> None:
     assert "root object did not exist" in node.packer.state().problem
 
 
-def test_new_leader_restarts_gc_without_saved_marks(node: Node) -> None:
+def test_new_leader_restarts_gc_without_saved_marks(node: PackerNode) -> None:
     node.write({0: [1], 1: [], 5: [], 6: []})
     node.pack()
     node.apply()
@@ -232,7 +232,7 @@ def test_new_leader_restarts_gc_without_saved_marks(node: Node) -> None:
     assert node.objects() == {0, 1, 5}
 
 
-def test_a_deposed_leader_proposes_nothing_more(node: Node) -> None:
+def test_a_deposed_leader_proposes_nothing_more(node: PackerNode) -> None:
     node.write({0: [], 5: []})
     node.pack()
     node.apply()
@@ -243,7 +243,7 @@ def test_a_deposed_leader_proposes_nothing_more(node: Node) -> None:
 
 
 @pytest.mark.parametrize("root", [0, 1])
-def test_gc_resumes_when_the_log_accepts_proposals_again(node: Node, root: int) -> None:
+def test_gc_resumes_when_the_log_accepts_proposals_again(node: PackerNode, root: int) -> None:
     """A leadership transfer fails, so no new leader restarts the collection. Without a root, nothing is
     garbage.
     """
@@ -273,7 +273,7 @@ def test_gc_resumes_when_the_log_accepts_proposals_again(node: Node, root: int) 
         (mutants.removes_before_the_garbage_is_known, test_removal_completes_after_a_restart_at_any_write),
     ],
 )
-def test_mutants_that_the_simulator_misses_are_caught(node: Node, mutant, test) -> None:
+def test_mutants_that_the_simulator_misses_are_caught(node: PackerNode, mutant, test) -> None:
     with mutant(), pytest.raises(AssertionError):
         test(node)
 

@@ -13,11 +13,11 @@ from raftstorage.proto import storage_pb2 as pb
 
 from tests.simulation.mutants.packs import resumes_gc_without_later_commits
 from tests.support.engine_commands import p64
-from tests.unit.node.pack.fake_node import ONE, TWO, Node, leading
+from tests.unit.node.pack.harness import ONE, TWO, PackerNode, leading
 
 
 @pytest.fixture
-def node() -> Node:
+def node() -> PackerNode:
     return leading()
 
 
@@ -74,14 +74,14 @@ def test_any_prefix_of_saved_batches_is_consistent(limit: int) -> None:
 # ---- leader changes ----------------------------------------------------------------------------------------
 
 
-def change_leaders(node: Node) -> None:
+def change_leaders(node: PackerNode) -> None:
     node.packer.lost_leadership()
     node.apply()
     node.term += 1
     node.packer.became_ready()
 
 
-def a_pack_of_many(node: Node) -> int:
+def a_pack_of_many(node: PackerNode) -> int:
     """Pack a chain of objects 0 to 1,999 and garbage objects 2,000 to 2,999, with two leader changes.
 
     Returns the number of visited objects that the third leader has restored from the log.
@@ -104,7 +104,7 @@ def a_pack_of_many(node: Node) -> int:
     return node.packer._collector._marks.visited  # type: ignore[union-attr]
 
 
-def test_new_leader_resumes_from_saved_marks(node: Node) -> None:
+def test_new_leader_resumes_from_saved_marks(node: PackerNode) -> None:
     assert a_pack_of_many(node) > 900
     node.write({1000: [1001, 2500]})
     node.finish()
@@ -114,7 +114,7 @@ def test_new_leader_resumes_from_saved_marks(node: Node) -> None:
     )
 
 
-def test_objects_committed_between_two_leaders_are_kept(node: Node) -> None:
+def test_objects_committed_between_two_leaders_are_kept(node: PackerNode) -> None:
     """The new leader never saw these commits as proposals."""
     a_pack_of_many(node)
     assert node.engine.gc_marks.mark_progress is not None
@@ -125,19 +125,19 @@ def test_objects_committed_between_two_leaders_are_kept(node: Node) -> None:
     assert node.objects() == {*range(2000), 2500}
 
 
-def test_a_leader_that_ignores_commits_since_the_saved_marks_is_caught(node: Node) -> None:
+def test_a_leader_that_ignores_commits_since_the_saved_marks_is_caught(node: PackerNode) -> None:
     with resumes_gc_without_later_commits(), pytest.raises(AssertionError):
         test_objects_committed_between_two_leaders_are_kept(node)
 
 
-def test_gc_restarts_while_some_members_do_not_support_saved_marks(node: Node) -> None:
+def test_gc_restarts_while_some_members_do_not_support_saved_marks(node: PackerNode) -> None:
     node.keeps = False
     assert a_pack_of_many(node) < 10
     node.finish()
     assert node.objects() == set(range(2000))
 
 
-def test_new_leader_proposes_only_the_remaining_garbage(node: Node) -> None:
+def test_new_leader_proposes_only_the_remaining_garbage(node: PackerNode) -> None:
     node.packer.save_interval = 100
     node.write({0: []})
     for base in range(1, 4000, 500):
@@ -157,7 +157,7 @@ def test_new_leader_proposes_only_the_remaining_garbage(node: Node) -> None:
     assert node.objects() == {0}
 
 
-def test_new_pack_starts_without_marks(node: Node) -> None:
+def test_new_pack_starts_without_marks(node: PackerNode) -> None:
     a_pack_of_many(node)
     assert node.engine.gc_marks.mark_progress is not None
     entry = pb.Command(pack=pb.PackCommand(pack_id=TWO, tid=node.write({0: []}), collect=True))
@@ -177,7 +177,7 @@ def test_new_pack_starts_without_marks(node: Node) -> None:
         pb.MarksCommand(pack_id=ONE, pages=[pb.MarkedPage(page=1, marked=bytes(128), grey=bytes(128))] * 251),
     ],
 )
-def test_invalid_marks_change_nothing(node: Node, command: pb.MarksCommand) -> None:
+def test_invalid_marks_change_nothing(node: PackerNode, command: pb.MarksCommand) -> None:
     node.write({0: [], 5: []})
     node.pack()
     node.apply()
@@ -187,7 +187,7 @@ def test_invalid_marks_change_nothing(node: Node, command: pb.MarksCommand) -> N
     assert node.engine.gc_marks.mark_progress is None and not node.engine.gc_marks.read_pages(0, 10)
 
 
-def test_rejected_proposals_lose_no_marks(node: Node) -> None:
+def test_rejected_proposals_lose_no_marks(node: PackerNode) -> None:
     propose = node.propose
 
     def reject_first_attempt(data: bytes) -> int:

@@ -10,15 +10,15 @@ from raftstorage.proto.tids import timestamp_tid
 from tests.support.engine_commands import p64
 from tests.unit.node.engine.catalog_commands import enable_databases
 from tests.unit.node.engine.site_commands import TAKEOVER
-from tests.unit.node.pack.fake_node import ONE, TWO, Node, leading
+from tests.unit.node.pack.harness import ONE, TWO, PackerNode, leading
 
 
 @pytest.fixture
-def node() -> Node:
+def node() -> PackerNode:
     return leading()
 
 
-def test_repeated_request_runs_one_pack(node: Node) -> None:
+def test_repeated_request_runs_one_pack(node: PackerNode) -> None:
     node.write({0: []})
     assert node.pack() is None
     assert node.pack() is None
@@ -30,7 +30,7 @@ def test_repeated_request_runs_one_pack(node: Node) -> None:
     assert again is not None and again.pack.pack_id == ONE
 
 
-def test_second_pack_is_rejected_while_one_runs(node: Node) -> None:
+def test_second_pack_is_rejected_while_one_runs(node: PackerNode) -> None:
     node.write({0: [], 1: []})
     node.pack()
     refused = node.pack(TWO)
@@ -49,7 +49,7 @@ def test_second_pack_is_rejected_while_one_runs(node: Node) -> None:
 
 @pytest.mark.parametrize("collect", [True, False])
 @pytest.mark.parametrize("then", [True, False])
-def test_finished_pack_is_reported_done_while_another_runs(node: Node, collect: bool, then: bool) -> None:
+def test_finished_pack_is_reported_done_while_another_runs(node: PackerNode, collect: bool, then: bool) -> None:
     """A client may poll for its progress only after another client's pack has been accepted."""
     first = node.write({0: [], 1: []})
     node.pack(ONE, first, collect)
@@ -69,7 +69,7 @@ def test_finished_pack_is_reported_done_while_another_runs(node: Node, collect: 
     assert node.engine.pack.pack_id == TWO and not node.packer.is_busy
 
 
-def test_request_waits_for_a_running_pack_that_covers_it(node: Node) -> None:
+def test_request_waits_for_a_running_pack_that_covers_it(node: PackerNode) -> None:
     node.write({0: [], 1: []})
     last = node.write({0: []})
     node.pack(ONE, last)
@@ -82,7 +82,7 @@ def test_request_waits_for_a_running_pack_that_covers_it(node: Node) -> None:
 
 
 @pytest.mark.parametrize("collect", [True, False])
-def test_pack_to_an_earlier_or_equal_time_is_done_immediately(node: Node, collect: bool) -> None:
+def test_pack_to_an_earlier_or_equal_time_is_done_immediately(node: PackerNode, collect: bool) -> None:
     empty = node.pack(tid=timestamp_tid(node.now))
     assert empty is not None and (empty.pack.phase, empty.pack.tid, empty.pack.pack_id) == ("done", b"", ONE)
     first = node.write({0: [], 1: []})
@@ -99,7 +99,7 @@ def test_pack_to_an_earlier_or_equal_time_is_done_immediately(node: Node, collec
     assert node.engine.digest() == before and not node.log
 
 
-def test_gc_can_follow_a_pack_without_gc(node: Node) -> None:
+def test_gc_can_follow_a_pack_without_gc(node: PackerNode) -> None:
     node.write({0: [], 1: []})
     node.pack(collect=False)
     node.finish()
@@ -108,7 +108,7 @@ def test_gc_can_follow_a_pack_without_gc(node: Node) -> None:
     assert node.objects() == {0}
 
 
-def test_pack_time_in_the_future_is_rejected(node: Node) -> None:
+def test_pack_time_in_the_future_is_rejected(node: PackerNode) -> None:
     node.write({0: []})
     future = node.pack(tid=timestamp_tid(node.now + 61))
     assert future is not None and future.failure.reason == pb.INVALID
@@ -120,7 +120,7 @@ def test_pack_time_in_the_future_is_rejected(node: Node) -> None:
     assert node.pack(TWO, last) is None
 
 
-def test_pending_requests_fail_when_leadership_is_lost(node: Node) -> None:
+def test_pending_requests_fail_when_leadership_is_lost(node: PackerNode) -> None:
     node.write({0: []})
     node.pack()
     node.packer.lost_leadership()
@@ -137,7 +137,7 @@ def test_pending_requests_fail_when_leadership_is_lost(node: Node) -> None:
     assert refused is not None and refused.failure.reason == pb.NOT_LEADER
 
 
-def test_pack_that_a_fence_overtakes_fails_and_removes_nothing(node: Node) -> None:
+def test_pack_that_a_fence_overtakes_fails_and_removes_nothing(node: PackerNode) -> None:
     enable_databases(node.engine.databases)
     node.write({0: [], 1: []})
     fence = pb.Stand(stop=pb.Stop(takeover=TAKEOVER, site="new:1"))
@@ -149,7 +149,9 @@ def test_pack_that_a_fence_overtakes_fails_and_removes_nothing(node: Node) -> No
 
 
 @pytest.mark.parametrize(("seconds_ahead", "is_rejected"), [(-9000, False), (3600, False), (3601, True)])
-def test_a_client_whose_clock_is_far_ahead_cannot_pack(node: Node, seconds_ahead: int, is_rejected: bool) -> None:
+def test_a_client_whose_clock_is_far_ahead_cannot_pack(
+    node: PackerNode, seconds_ahead: int, is_rejected: bool
+) -> None:
     tid = node.write({0: []})
     request = pb.Pack(pack_id=ONE, tid=tid, clock=timestamp_tid(node.now + seconds_ahead))
     node.packer.pack(request, node.now, node.replies.append)
@@ -160,7 +162,7 @@ def test_a_client_whose_clock_is_far_ahead_cannot_pack(node: Node, seconds_ahead
 
 @pytest.mark.parametrize("has_led", [False, True])
 def test_a_follower_leaves_garbage_collection_to_the_leader(has_led: bool) -> None:
-    node = leading() if has_led else Node()
+    node = leading() if has_led else PackerNode()
     if has_led:
         node.packer.lost_leadership()
     tid = node.write({0: [], 1: []})
@@ -173,7 +175,7 @@ def test_a_follower_leaves_garbage_collection_to_the_leader(has_led: bool) -> No
     assert node.objects() == {0}
 
 
-def test_progress_is_reported_until_the_removal_is_done(node: Node) -> None:
+def test_progress_is_reported_until_the_removal_is_done(node: PackerNode) -> None:
     for _ in range(3):
         node.write({oid: [] for oid in range(5)})
     node.packer.records_per_step = 2

@@ -12,10 +12,10 @@ from raftstorage.proto import FILLING_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 
 from tests.support.engine_commands import p64, run
-from tests.unit.node.pack.fake_node import ONE, TWO, Node, leading, record
+from tests.unit.node.pack.harness import ONE, TWO, PackerNode, leading, record
 
 
-def with_garbage(level: int = FILLING_LEVEL) -> Node:
+def with_garbage(level: int = FILLING_LEVEL) -> PackerNode:
     """Return a node whose only transaction has the tid 101."""
     node = leading()
     members = replace(Membership.initial({1: "a:1"}), level=level).encode()
@@ -24,7 +24,7 @@ def with_garbage(level: int = FILLING_LEVEL) -> Node:
     return node
 
 
-def commit(node: Node, number: int, *, apply: bool = True, **fields: object) -> None:
+def commit(node: PackerNode, number: int, *, apply: bool = True, **fields: object) -> None:
     root = pb.NewRecord(oid=p64(0), base_serial=node.engine.last_tid, data=record())
     body = pb.Transaction(records=[root], **fields).SerializeToString()
     node.propose_many(run(p64(number) * 2, p64(number), [], body))
@@ -33,17 +33,17 @@ def commit(node: Node, number: int, *, apply: bool = True, **fields: object) -> 
         assert node.engine.last_tid == p64(number)
 
 
-def copy(node: Node, statuses: str) -> None:
+def copy(node: PackerNode, statuses: str) -> None:
     for number, status in enumerate(statuses, 201):
         commit(node, number, tid=p64(number), status=status.encode())
 
 
-def set_filling(node: Node, **fields: object) -> None:
+def set_filling(node: PackerNode, **fields: object) -> None:
     node.propose(pb.Command(set_filling=pb.SetFilling(**fields)).SerializeToString())
     node.apply()
 
 
-def restore_in_place(node: Node) -> None:
+def restore_in_place(node: PackerNode) -> None:
     plan = pb.InPlaceRestore(last_tid=node.engine.last_tid, pack_version=node.engine.pack.version)
     commit(node, 300, in_place=plan)
 

@@ -15,11 +15,11 @@ from raftstorage.proto import storage_pb2 as pb
 
 from tests.support.engine_commands import change, feed, p64
 from tests.unit.node.engine.blob_commands import commit
-from tests.unit.node.pack import fake_node
-from tests.unit.node.pack.fake_node import ONE, TWO, Node, leading
+from tests.unit.node.pack import harness
+from tests.unit.node.pack.harness import ONE, TWO, PackerNode, leading
 
 
-def with_garbage(level: int = KEEP_GARBAGE_LEVEL) -> Node:
+def with_garbage(level: int = KEEP_GARBAGE_LEVEL) -> PackerNode:
     node = leading()
     members = replace(Membership.initial({1: "a:1"}), level=level).encode()
     node.engine.apply(Entry(1, 1, EntryKind.MEMBERSHIP, members))
@@ -27,12 +27,12 @@ def with_garbage(level: int = KEEP_GARBAGE_LEVEL) -> Node:
     return node
 
 
-def pack(node: Node, pack_id: bytes = ONE, **fields: bool) -> None:
+def pack(node: PackerNode, pack_id: bytes = ONE, **fields: bool) -> None:
     node.packer.pack(pb.Pack(pack_id=pack_id, tid=node.engine.last_tid, **fields), node.now, node.replies.append)
     node.apply()
 
 
-def mark(node: Node) -> None:
+def mark(node: PackerNode) -> None:
     node.propose(pb.Command(keep_garbage=pb.KeepGarbage()).SerializeToString())
 
 
@@ -73,9 +73,9 @@ def test_a_database_without_the_mark_is_collected_by_default():
 def test_the_leader_honours_a_mark_that_an_older_client_puts_into_the_root(monkeypatch):
     node = with_garbage()
     pack(node, collect=True, unless_marked=True)
-    marked = fake_node.record(size=len(KEEP_GARBAGE_ATTRIBUTE))
+    marked = harness.record(size=len(KEEP_GARBAGE_ATTRIBUTE))
     marked = marked.replace(b"x" * len(KEEP_GARBAGE_ATTRIBUTE), KEEP_GARBAGE_ATTRIBUTE)
-    monkeypatch.setattr(fake_node, "record", lambda: marked)
+    monkeypatch.setattr(harness, "record", lambda: marked)
     node.write({0: []}, apply=False)
     node.finish()
     assert node.objects() == {0, 1} and node.engine.packs.keeps_garbage
@@ -132,8 +132,8 @@ def test_a_mark_in_the_root_protects_garbage_while_proposals_are_rejected(monkey
     node = with_garbage()
     pack(node, collect=True, unless_marked=True)
     size = len(KEEP_GARBAGE_ATTRIBUTE)
-    marked = fake_node.record(size=size).replace(b"x" * size, KEEP_GARBAGE_ATTRIBUTE)
-    monkeypatch.setattr(fake_node, "record", lambda: marked)
+    marked = harness.record(size=size).replace(b"x" * size, KEEP_GARBAGE_ATTRIBUTE)
+    monkeypatch.setattr(harness, "record", lambda: marked)
     node.write({0: []})
     node.leads = False
     while node.packer.step():

@@ -11,11 +11,11 @@ from raftstorage.proto import storage_pb2 as pb
 from tests.support.engine_commands import p64
 from tests.unit.node.engine.catalog_commands import LEVEL
 from tests.unit.node.engine.site_commands import stop
-from tests.unit.node.pack.fake_node import ONE, TWO, Node, leading
+from tests.unit.node.pack.harness import ONE, TWO, PackerNode, leading
 
 
 @pytest.fixture
-def node() -> Node:
+def node() -> PackerNode:
     """A node with an object that changed twice, some garbage, and a subscriber that lacks the last transaction."""
     node = leading()
     node.write({0: [1], 1: [], 2: []})
@@ -24,11 +24,11 @@ def node() -> Node:
     return node
 
 
-def revisions(node: Node) -> int:
+def revisions(node: PackerNode) -> int:
     return len(node.engine.reader.history(p64(0), 9)[0])
 
 
-def test_pack_stops_at_the_subscriber_and_resumes_later(node: Node) -> None:
+def test_pack_stops_at_the_subscriber_and_resumes_later(node: PackerNode) -> None:
     copied, last = node.engine.subscriptions.by_name["nightly"].tid, node.engine.last_tid
     node.pack()
     node.finish()
@@ -46,7 +46,7 @@ def test_pack_stops_at_the_subscriber_and_resumes_later(node: Node) -> None:
     assert not node.packer.state().awaited
 
 
-def test_client_sees_the_pack_resume_when_the_subscriber_catches_up(node: Node) -> None:
+def test_client_sees_the_pack_resume_when_the_subscriber_catches_up(node: PackerNode) -> None:
     """A continuous subscriber lags by a few seconds, so the pack that was started should run to completion."""
     node.pack()
     node.apply()
@@ -61,7 +61,7 @@ def test_client_sees_the_pack_resume_when_the_subscriber_catches_up(node: Node) 
 
 
 @pytest.mark.parametrize("case", ["time", "room", "gone"])
-def test_pack_does_not_wait_forever(node: Node, case: str, caplog: pytest.LogCaptureFixture) -> None:
+def test_pack_does_not_wait_forever(node: PackerNode, case: str, caplog: pytest.LogCaptureFixture) -> None:
     node.pack(collect=False)
     node.finish()
     node.packer.lost_leadership()
@@ -93,7 +93,7 @@ def test_pack_does_not_wait_forever(node: Node, case: str, caplog: pytest.LogCap
         assert not node.engine.subscriptions.by_name["nightly"].missed
 
 
-def test_up_to_date_subscriber_counts_as_active(node: Node) -> None:
+def test_up_to_date_subscriber_counts_as_active(node: PackerNode) -> None:
     """The backup of an idle database keeps reporting the same tid. Commits and a pack follow later."""
     last = node.engine.last_tid
     node.subscribe("nightly", last)
@@ -105,7 +105,7 @@ def test_up_to_date_subscriber_counts_as_active(node: Node) -> None:
     assert node.engine.packed_tid == last
 
 
-def test_subscription_that_precedes_the_pack_in_the_log_is_honored(node: Node) -> None:
+def test_subscription_that_precedes_the_pack_in_the_log_is_honored(node: PackerNode) -> None:
     """The leader did not know about the subscription when it accepted the pack."""
     command = pb.SubscribeCommand(subscribe=pb.Subscribe(name="new", tid=bytes(8)), stamp=int(node.now * 1000))
     node.propose(pb.Command(subscribe=command).SerializeToString())
@@ -115,7 +115,7 @@ def test_subscription_that_precedes_the_pack_in_the_log_is_honored(node: Node) -
     assert node.replies[0].pack.phase == "done"
 
 
-def test_deferred_packs_are_merged(node: Node) -> None:
+def test_deferred_packs_are_merged(node: PackerNode) -> None:
     node.pack(ONE)
     node.finish()
     last = node.write({0: [1]})
@@ -125,7 +125,7 @@ def test_deferred_packs_are_merged(node: Node) -> None:
     assert waiting is not None and (waiting.tid, waiting.collect) == (last, True)
 
 
-def test_waiting_pack_does_not_make_a_later_pack_collect_garbage(node: Node) -> None:
+def test_waiting_pack_does_not_make_a_later_pack_collect_garbage(node: PackerNode) -> None:
     node.engine.apply(Entry(node.term, node.last_index + 1, EntryKind.MEMBERSHIP, LEVEL))
     node.pack(ONE)
     node.finish()
@@ -138,7 +138,7 @@ def test_waiting_pack_does_not_make_a_later_pack_collect_garbage(node: Node) -> 
     assert (node.engine.packed_tid, node.objects()) == (last, {0, 1})
 
 
-def test_fenced_site_neither_resumes_nor_starts_a_pack(node: Node) -> None:
+def test_fenced_site_neither_resumes_nor_starts_a_pack(node: PackerNode) -> None:
     node.engine.apply(Entry(1, node.last_index + 1, EntryKind.MEMBERSHIP, LEVEL))
     node.pack()
     node.finish()

@@ -1,4 +1,4 @@
-"""Test harness: a storage service on a fake driver, and clients that talk to it over gRPC."""
+"""Test harness: a storage service on a mock driver, and clients that talk to it over gRPC."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from raftstorage.node.datadir.disk_space import SpaceLevel
 from raftstorage.node.datadir.identity import NodeIdentity
 from raftstorage.node.monitoring.metrics import NodeMetrics
 from raftstorage.node.raft.membership import Membership
-from raftstorage.node.raft.types import Entry, EntryKind, NotLeader, Role, RoleChange
-from raftstorage.node.replica.admission import AdmissionLimits, Amount, PendingIO
+from raftstorage.node.raft.types import Role, RoleChange
+from raftstorage.node.replica.admission import AdmissionLimits, PendingIO
 from raftstorage.node.rpc.server import Server
 from raftstorage.node.service.storage import StorageService
 from raftstorage.node.service.validation import SessionLimits
@@ -25,6 +25,7 @@ from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.transport.channels import open_channel
 
 from tests.support.engines import MemoryEngine
+from tests.support.mock_leader import MockLeader
 
 CLUSTER = "0" * 32
 ROOT = bytes(8)
@@ -38,74 +39,41 @@ class ProcessEnded(Exception):
     """Raised where a real node would terminate its process."""
 
 
-class FakeDriver:
-    """Stands in for both the node's driver and its view of the default database."""
+class MockDriver(MockLeader):
+    """A mock leader with what a service also needs of the driver and of its view of the default database.
+
+    Unless `held` is true, proposals are applied in the next iteration of the event loop.
+    """
 
     def __init__(self, engine: MemoryEngine | None = None) -> None:
-        self.engine = engine or MemoryEngine()
-        self.node, self.number, self.databases = self, 0, self.engine.databases
-        self.on_applied: list[Callable[..., None]] = []
-        self.on_others_applied: list[Callable[..., None]] = []
-        self.on_role: list[Callable[..., None]] = []
-        self.on_ready: list[Callable[[], None]] = []
-        self.on_membership: list[Callable[..., None]] = []
-        self.on_installed: list[Callable[[], None]] = []
-        self.on_proposed: list[Callable[..., None]] = []
+        super().__init__(engine)
+        self.node, self.number = self, 0
         self.node_id = 1
         self.running = True
         self.membership = self.committed_membership = Membership.initial({1: "one:1", 2: "two:2"})
-        self.role, self.term, self.leader, self.is_ready_leader = Role.LEADER, 1, 1, True
+        self.role, self.leader, self.is_ready_leader = Role.LEADER, 1, True
         self.held = False
         self.membership_index = 0
         self.may_write = True
         self.barrier_error: Exception | None = None
         self.failed: list[BaseException] = []
-        self.transactions = 0  # applied
         self.ended = asyncio.Event()
         self.pending_io = PendingIO()
-        self._log: list[bytes] = []
 
     @property
-    def applied_index(self) -> int:
-        return self.engine.applied_index
-
-    @property
-    def last_index(self) -> int:
-        return self.engine.applied_index + len(self._log)
-
-    @property
-    def backlog(self) -> Amount:
-        return Amount(len(self._log), sum(len(data) for data in self._log))
+    def leads(self) -> bool:
+        return self.role is Role.LEADER
 
     def fail(self, error: BaseException) -> NoReturn:
         self.failed.append(error)
         self.ended.set()
         raise ProcessEnded
 
-    def propose(self, data: bytes) -> int:
-        return self.propose_many([data])
-
     def propose_many(self, data: Sequence[bytes]) -> int:
-        if self.role is not Role.LEADER:
-            raise NotLeader("no")
-        first = self.engine.applied_index + len(self._log) + 1
-        self._log += data
-        for listener in self.on_proposed:
-            listener(first, data)
+        first = super().propose_many(data)
         if not self.held:
             asyncio.get_running_loop().call_soon(self.apply)
         return first
-
-    def apply(self, max_entries: int | None = None) -> None:
-        """Apply all proposed entries, or only the given number of them."""
-        batch = []
-        now, self._log = self._log[:max_entries], self._log[len(self._log[:max_entries]) :]
-        for data in now:
-            index = self.engine.applied_index + 1
-            entry = Entry(self.term, index, EntryKind.COMMAND, data)
-            batch.append((entry, self.engine.apply(entry)))
-        for listener in [*self.on_applied, *self.on_others_applied]:
-            listener(batch)
 
     def become(self, role: Role, leader: int, ready: bool = False) -> None:
         self.role, self.leader, self.is_ready_leader = role, leader, False
@@ -232,7 +200,7 @@ class Client:
 
 class World:
     def __init__(self, limits: SessionLimits, bounds: AdmissionLimits | None, **options: Any) -> None:
-        self.driver = FakeDriver(options.pop("engine", None))
+        self.driver = MockDriver(options.pop("engine", None))
         self.metrics = NodeMetrics()
         self.space_level = SpaceLevel.AMPLE
         self.address = ""

@@ -1,4 +1,4 @@
-"""Sessions over a real gRPC stream, with a fake driver that applies proposals on demand."""
+"""Sessions over a real gRPC stream, with a mock driver that applies proposals on demand."""
 
 from __future__ import annotations
 
@@ -136,7 +136,7 @@ async def test_writes_in_flight_when_leadership_is_lost_have_an_unknown_outcome(
         await client.hello()
         await other.hello()
         task = asyncio.create_task(client.commit(1, 1))
-        while not env.driver._log:
+        while not env.driver.log:
             await other.ask(read_barrier=pb.ReadBarrier())
         env.driver.become(Role.FOLLOWER, 2)
         assert (await task).failure.reason == pb.LEADERSHIP_LOST

@@ -18,7 +18,7 @@ from raftstorage.proto import HISTORY_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tids import timestamp_tid
 
-from tests.unit.node.pack.fake_node import record
+from tests.unit.node.pack.harness import record
 from tests.unit.node.service.harness import Client, World, oid, run, world
 
 PACK = b"a pack of today."
@@ -159,7 +159,7 @@ async def test_a_follower_packs_too() -> None:
         for id_byte in range(1, 5):
             tid = await write(client, id_byte, {0: record(), 1: record()}, bases)
         env.driver.become(Role.FOLLOWER, 2)
-        env.driver._log.append(pb.Command(pack=pb.PackCommand(pack_id=PACK, tid=tid)).SerializeToString())
+        env.driver.append(pb.Command(pack=pb.PackCommand(pack_id=PACK, tid=tid)).SerializeToString())
         env.driver.apply()
         state = await done(client)
         assert state.removed_records == 6

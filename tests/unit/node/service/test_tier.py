@@ -26,7 +26,7 @@ from raftstorage.proto.tier import (
 from tests.support.engine_commands import feed, p64
 from tests.unit.node.engine.blob_commands import commit, upload, with_blob
 from tests.unit.node.engine.tier_commands import TOKEN, mark, tier_command
-from tests.unit.node.service.harness import FakeDriver
+from tests.unit.node.service.harness import MockDriver
 
 DATA = b"0123456789"
 KEY = BlobKey("default", 1, p64(1), p64(10))
@@ -36,7 +36,7 @@ class Leader:
     """The handlers of a database that has offloaded one blob, at a time of 100 seconds."""
 
     def __init__(self):
-        self.driver, self.store, self.full_peers = FakeDriver(), Mock(location="the-bucket"), set()
+        self.driver, self.store, self.full_peers = MockDriver(), Mock(location="the-bucket"), set()
         self.driver.held, self.engine, self.level, self.time = True, self.driver.engine, BLOB_TIER_LEVEL, 100.0
         feed(self.engine, *upload(DATA), *commit(10, with_blob(1, DATA)), tier_command(begin="store"))
         feed(self.engine, mark(10, data=DATA))
@@ -124,7 +124,7 @@ def test_the_status_has_the_times_of_the_offloaders_reports(leader):
     assert tier.tier_status(leader.driver.databases, Mock(location="")) == TierStatus(
         blobs=1, bytes=10, epoch=1, swept=1, complete=2, reported=3, problem="slow"
     )
-    unused = FakeDriver().databases
+    unused = MockDriver().databases
     assert tier.tier_status(unused, Mock(location="")) is None
     assert tier.tier_status(unused, leader.store) == TierStatus(location="the-bucket")
     assert [tier.has_offloaded_blobs(each) for each in (unused, leader.driver.databases)] == [False, True]
@@ -147,7 +147,8 @@ def test_a_mark_gets_one_response_once_its_fate_is_known(leader, fate, reason):
     fields = {"folder": "other" if fate == "rejected" else "default", "cursor": p64(10)}
     events = leader.ask(epoch=1 + (fate == "fenced"), token=TOKEN, mark=fields)
     assert len(events) == (fate == "follower")
-    leader.driver.term += fate == "replaced"
+    if fate == "replaced":
+        leader.driver.overwrite_log()
     if fate == "deposed":
         leader.driver.become(Role.FOLLOWER, 2)
         assert events

@@ -233,11 +233,11 @@ async def test_a_large_commit_blocks_the_loop_only_briefly() -> None:
         with forbid_blocking_calls():
             await client.send_parts(A, bodies)
             number = await client.send(commit=pb.Commit(transaction_id=A, parts=len(bodies)))
-            while not env.driver._log:
+            while not env.driver.log:
                 await other.ask(size=pb.Size())
         over = True
         await measuring
-        assert len(env.driver._log) == 129
+        assert len(env.driver.log) == 129
         assert longest < 0.5, f"the event loop stalled for {longest * 1000:.0f} ms"
         env.driver.apply()
         assert (await client.answer(number)).committed.tid

@@ -18,7 +18,7 @@ from raftstorage.proto.tids import MAX_CLIENT_TID
 
 from tests.support.engines import MemoryEngine
 from tests.support.fuzzing import Reply, Txn
-from tests.unit.node.transactions.coordinators import LEASE, Node
+from tests.unit.node.transactions.mock_replica import LEASE, MockReplica
 
 #: A client that gets one of these failures abandons its transaction.
 FINAL = {pb.CONFLICT, pb.READ_CONFLICT, pb.STALE_TID, pb.LEASE_EXPIRED}
@@ -60,9 +60,9 @@ class CommitMachine(RuleBasedStateMachine):
         self.tids: dict[bytes, bytes] = {}
         self.given: set[int] = set()
         self.restored = False
-        self.travelling: list[tuple[Node, Txn, str, int]] = []
+        self.travelling: list[tuple[MockReplica, Txn, str, int]] = []
         self.owners = [object() for _ in range(3)]
-        self.nodes = [Node(self, limits) for _ in range(3)]
+        self.nodes = [MockReplica(self, limits) for _ in range(3)]
         self.leader = self.nodes[0]
         self.elect(0, 0, 9)
 
@@ -168,7 +168,7 @@ class CommitMachine(RuleBasedStateMachine):
         elif then == "commit":
             self._send_request(txn, self._node(to), "commit", to)
 
-    def _node(self, number: int) -> Node:
+    def _node(self, number: int) -> MockReplica:
         if number < 3:
             return self.nodes[number]
         ready_leaders = [node for node in self.nodes if node.ready]
@@ -178,7 +178,7 @@ class CommitMachine(RuleBasedStateMachine):
         some = [each for each in self.txns.values() if each.state in states]
         return some[at % len(some)] if some else None
 
-    def _vote(self, txn: Txn, node: Node) -> None:
+    def _vote(self, txn: Txn, node: MockReplica) -> None:
         txn.state, txn.voted_at = "voting", node
         txn.attempt += 1
         body = txn.transaction.SerializeToString()
@@ -189,7 +189,7 @@ class CommitMachine(RuleBasedStateMachine):
         else:
             reply(not_leader())
 
-    def _send_request(self, txn: Txn, node: Node, kind: str, delay: int) -> None:
+    def _send_request(self, txn: Txn, node: MockReplica, kind: str, delay: int) -> None:
         txn.state, txn.asked = "asking", True
         txn.attempt += 1
         if delay % 3:
@@ -232,7 +232,7 @@ class CommitMachine(RuleBasedStateMachine):
         if loses < 9:
             self._arrive(*request)
 
-    def _arrive(self, node: Node, txn: Txn, kind: str, attempt: int, unheard: bool = False) -> None:
+    def _arrive(self, node: MockReplica, txn: Txn, kind: str, attempt: int, unheard: bool = False) -> None:
         reply = Reply(self, node, kind, txn, self.owners[attempt % 3])
         reply.attempt, reply.unheard = attempt, unheard
         body = txn.transaction.SerializeToString()

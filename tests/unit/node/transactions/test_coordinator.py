@@ -14,12 +14,12 @@ from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tids import MAX_CLIENT_TID, timestamp_tid
 
 from tests.support.engine_commands import feed, in_fragments
-from tests.unit.node.transactions.fake_node import NOW, A, B, C, Node, change, oid
+from tests.unit.node.transactions.harness import NOW, A, B, C, CoordinatorNode, change, oid
 
 
 @pytest.fixture
-def node() -> Node:
-    return Node()
+def node() -> CoordinatorNode:
+    return CoordinatorNode()
 
 
 def test_timestamps_match_the_persistent_package() -> None:
@@ -31,7 +31,7 @@ def test_timestamps_match_the_persistent_package() -> None:
 
 
 @pytest.mark.parametrize("wall", [-1e12, -1.0, 4e10, 1e18])
-def test_a_wrong_clock_does_not_exhaust_the_tids(node: Node, wall: float) -> None:
+def test_a_wrong_clock_does_not_exhaust_the_tids(node: CoordinatorNode, wall: float) -> None:
     node.wall = wall
     first = node.commit(A, change(1))
     node.apply()
@@ -42,7 +42,7 @@ def test_a_wrong_clock_does_not_exhaust_the_tids(node: Node, wall: float) -> Non
     assert first[0].committed.tid <= MAX_CLIENT_TID
 
 
-def test_an_operator_disconnect_aborts_votes_but_not_proposals(node: Node) -> None:
+def test_an_operator_disconnect_aborts_votes_but_not_proposals(node: CoordinatorNode) -> None:
     owner = object()
     node.vote(A, change(1), owner=owner)
     node.vote(B, change(2), owner=owner)
@@ -62,7 +62,7 @@ def test_an_operator_disconnect_aborts_votes_but_not_proposals(node: Node) -> No
     assert again[0].HasField("committed")
 
 
-def test_a_wall_clock_jump_expires_no_lease(node: Node) -> None:
+def test_a_wall_clock_jump_expires_no_lease(node: CoordinatorNode) -> None:
     node.vote(A, change(1))
     node.wall += 1e6
     node.coordinator.tick(NOW + 1)
@@ -71,7 +71,7 @@ def test_a_wall_clock_jump_expires_no_lease(node: Node) -> None:
     assert responses[0].HasField("committed")
 
 
-def test_vote_and_finish_commit(node: Node) -> None:
+def test_vote_and_finish_commit(node: CoordinatorNode) -> None:
     (response,) = node.vote(A, change(1))
     assert response.WhichOneof("kind") == "vote" and not response.vote.conflicts
     responses = node.finish(A)
@@ -84,7 +84,7 @@ def test_vote_and_finish_commit(node: Node) -> None:
     assert node.commit(A, change(1))[0].committed.tid == node.engine.last_tid
 
 
-def test_tids_increase_when_the_clock_goes_back(node: Node) -> None:
+def test_tids_increase_when_the_clock_goes_back(node: CoordinatorNode) -> None:
     first = node.commit(A, change(1))
     node.wall -= 1000
     second = node.commit(B, change(2))
@@ -92,7 +92,7 @@ def test_tids_increase_when_the_clock_goes_back(node: Node) -> None:
     assert int.from_bytes(second[0].committed.tid, "big") == int.from_bytes(first[0].committed.tid, "big") + 1
 
 
-def test_a_conflict_includes_the_committed_record(node: Node) -> None:
+def test_a_conflict_includes_the_committed_record(node: CoordinatorNode) -> None:
     node.commit(A, change(1))
     node.apply()
     (conflict,) = node.vote(B, change(1))[0].vote.conflicts
@@ -103,7 +103,7 @@ def test_a_conflict_includes_the_committed_record(node: Node) -> None:
 
 
 def test_the_records_attached_to_conflicts_are_limited_in_size(
-    node: Node, monkeypatch: pytest.MonkeyPatch
+    node: CoordinatorNode, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """However many large records conflict, the vote gets one response, and the largest record is never read."""
     monkeypatch.setattr(errors, "MAX_CONFLICT_BYTES", 1000)
@@ -134,7 +134,7 @@ def test_the_records_attached_to_conflicts_are_limited_in_size(
     assert [each.oid for each in node.vote(B, change(9, 1, 2))[0].vote.conflicts] == [oid(9), oid(1)]
 
 
-def test_a_vote_waits_for_anothers_oids_and_then_conflicts(node: Node) -> None:
+def test_a_vote_waits_for_anothers_oids_and_then_conflicts(node: CoordinatorNode) -> None:
     node.vote(A, change(1, 2))
     second = node.vote(B, change(2, 3))
     assert second == []
@@ -145,7 +145,7 @@ def test_a_vote_waits_for_anothers_oids_and_then_conflicts(node: Node) -> None:
     assert first[0].committed.wanted
 
 
-def test_a_waiting_vote_gets_what_an_abort_releases(node: Node) -> None:
+def test_a_waiting_vote_gets_what_an_abort_releases(node: CoordinatorNode) -> None:
     node.vote(A, change(1))
     second = node.vote(B, change(1))
     node.coordinator.abort(A, NOW)
@@ -153,7 +153,7 @@ def test_a_waiting_vote_gets_what_an_abort_releases(node: Node) -> None:
     assert node.finish(A)[0].failure.reason == pb.UNKNOWN_VOTE
 
 
-def test_read_locks_are_shared_and_do_not_overtake_a_waiting_writer(node: Node) -> None:
+def test_read_locks_are_shared_and_do_not_overtake_a_waiting_writer(node: CoordinatorNode) -> None:
     assert node.vote(A, change(1, checks=(9,)))
     assert node.vote(B, change(2, checks=(9,)))
     writer = node.vote(b"C" * 16, change(9))
@@ -167,7 +167,7 @@ def test_read_locks_are_shared_and_do_not_overtake_a_waiting_writer(node: Node) 
     assert len(reader) == 1
 
 
-def test_dropping_a_waiting_writer_unblocks_the_readers_after_it(node: Node) -> None:
+def test_dropping_a_waiting_writer_unblocks_the_readers_after_it(node: CoordinatorNode) -> None:
     node.vote(A, change(1, checks=(9,)))
     writer = node.vote(b"C" * 16, change(9))
     reader = node.vote(b"D" * 16, change(3, checks=(9,)))
@@ -176,14 +176,14 @@ def test_dropping_a_waiting_writer_unblocks_the_readers_after_it(node: Node) -> 
     assert reader[0].WhichOneof("kind") == "vote"
 
 
-def test_the_same_id_replaces_its_vote(node: Node) -> None:
+def test_the_same_id_replaces_its_vote(node: CoordinatorNode) -> None:
     node.vote(A, change(1))
     node.vote(A, change(2))
     assert node.vote(B, change(1))
     assert node.vote(b"C" * 16, change(2)) == []
 
 
-def test_a_lease_expires(node: Node) -> None:
+def test_a_lease_expires(node: CoordinatorNode) -> None:
     node.vote(A, change(1))
     waiting = node.vote(B, change(1), now=NOW + 10)
     node.coordinator.tick(NOW + 29)
@@ -193,22 +193,22 @@ def test_a_lease_expires(node: Node) -> None:
     assert node.finish(A, NOW + 31)[0].failure.reason == pb.LEASE_EXPIRED
 
 
-def test_an_expired_vote_can_be_committed_if_nothing_conflicts(node: Node) -> None:
+def test_an_expired_vote_can_be_committed_if_nothing_conflicts(node: CoordinatorNode) -> None:
     node.vote(A, change(1))
     node.coordinator.tick(NOW + 30)
     assert node.finish(A, NOW + 31)[0].failure.reason == pb.LEASE_EXPIRED
     responses = node.commit(A, change(1), NOW + 31)
-    node.apply(NOW + 31)
+    node.apply(now=NOW + 31)
     assert responses[0].committed.tid == node.engine.reader.transaction_tid(A)
     node.vote(B, change(2), NOW + 31)
     node.coordinator.tick(NOW + 61)
     node.commit(b"C" * 16, change(2), NOW + 62)
-    node.apply(NOW + 62)
+    node.apply(now=NOW + 62)
     assert node.finish(B, NOW + 62)[0].failure.reason == pb.LEASE_EXPIRED
     assert node.commit(B, change(2), NOW + 62)[0].failure.reason == pb.CONFLICT
 
 
-def test_lease_expiry_does_not_affect_a_proposed_transaction(node: Node) -> None:
+def test_lease_expiry_does_not_affect_a_proposed_transaction(node: CoordinatorNode) -> None:
     node.vote(A, change(1))
     responses = node.finish(A)
     waiting = node.vote(B, change(1))
@@ -219,13 +219,13 @@ def test_lease_expiry_does_not_affect_a_proposed_transaction(node: Node) -> None
 
 
 def test_too_many_waiters_get_busy() -> None:
-    node = Node(CoordinatorLimits(max_waiting=1))
+    node = CoordinatorNode(CoordinatorLimits(max_waiting=1))
     node.vote(A, change(1))
     assert node.vote(B, change(1)) == []
     assert node.vote(b"C" * 16, change(1))[0].failure.reason == pb.BUSY
 
 
-def test_lost_leadership_fails_all_pending_requests(node: Node) -> None:
+def test_lost_leadership_fails_all_pending_requests(node: CoordinatorNode) -> None:
     in_flight = node.commit(A, change(1))
     waiting = node.commit(B, change(1))
     node.vote(b"C" * 16, change(5))
@@ -239,21 +239,23 @@ def test_lost_leadership_fails_all_pending_requests(node: Node) -> None:
     assert node.commit(A, change(1))[0].committed.tid == node.engine.last_tid
 
 
-def test_an_entry_of_another_term_is_not_ours(node: Node) -> None:
+def test_an_entry_of_another_term_is_not_ours(node: CoordinatorNode) -> None:
     responses = node.commit(A, change(1))
-    node.log[:] = [b""]
-    node.apply(term=2)
+    node.log.clear()
+    node.term += 1
+    node.append(b"")
+    node.apply()
     assert responses[0].failure.reason == pb.LEADERSHIP_LOST
 
 
-def test_a_node_that_cannot_propose_releases_the_commit(node: Node) -> None:
+def test_a_node_that_cannot_propose_releases_the_commit(node: CoordinatorNode) -> None:
     node.leads = False
     assert node.commit(A, change(1))[0].failure.reason == pb.NOT_LEADER
     node.leads = True
     assert node.vote(B, change(1))
 
 
-def test_restores_keep_their_tids_in_order(node: Node) -> None:
+def test_restores_keep_their_tids_in_order(node: CoordinatorNode) -> None:
     first, second = (n.to_bytes(8, "big") for n in (1000, 2000))
     one, two = node.commit(A, change(1, tid=first)), node.commit(B, change(1, tid=second))
     assert node.vote(b"D" * 16, change(1, tid=second))[0].failure.reason == pb.STALE_TID
@@ -265,7 +267,7 @@ def test_restores_keep_their_tids_in_order(node: Node) -> None:
     assert node.commit(b"C" * 16, change(1, tid=second))[0].failure.reason == pb.STALE_TID
 
 
-def test_a_deposed_leader_does_not_refuse_what_its_successor_may_have_committed(node: Node) -> None:
+def test_a_deposed_leader_does_not_refuse_what_its_successor_may_have_committed(node: CoordinatorNode) -> None:
     """Found by seed 169: the leader had not applied the commit's base revision, and reported a conflict."""
     node.commit(A, change(1))
     node.apply()
@@ -280,7 +282,7 @@ def test_a_deposed_leader_does_not_refuse_what_its_successor_may_have_committed(
     assert responses[0].failure.reason == pb.LEADERSHIP_LOST
 
 
-def test_a_commit_based_on_a_future_revision_is_rejected_by_the_log(node: Node) -> None:
+def test_a_commit_based_on_a_future_revision_is_rejected_by_the_log(node: CoordinatorNode) -> None:
     node.commit(A, change(1))
     node.apply()
     responses = node.commit(B, change(1, base=b"\x7f" + bytes(7)))
@@ -288,7 +290,7 @@ def test_a_commit_based_on_a_future_revision_is_rejected_by_the_log(node: Node) 
     assert responses[0].failure.reason == pb.CONFLICT
 
 
-def test_oids_come_from_blocks_and_never_twice(node: Node) -> None:
+def test_oids_come_from_blocks_and_never_twice(node: CoordinatorNode) -> None:
     responses = [node.oids(count) for count in (100, 1, 4096, 10_000)]
     while node.log:
         node.apply()
@@ -299,7 +301,7 @@ def test_oids_come_from_blocks_and_never_twice(node: Node) -> None:
     assert len(given) == 14197 == len(set(given)) and 0 not in given
 
 
-def test_restored_oids_are_taken_out_of_the_block(node: Node) -> None:
+def test_restored_oids_are_taken_out_of_the_block(node: CoordinatorNode) -> None:
     node.oids(1)
     node.apply()
     node.commit(A, change(3000, tid=oid(77)))
@@ -307,7 +309,7 @@ def test_restored_oids_are_taken_out_of_the_block(node: Node) -> None:
     assert int.from_bytes(node.oids(1)[0].oids.first, "big") > 3000
 
 
-def test_a_closed_session_releases_its_votes(node: Node) -> None:
+def test_a_closed_session_releases_its_votes(node: CoordinatorNode) -> None:
     mine, other = object(), object()
     node.vote(A, change(1), owner=mine)
     waiting = node.vote(B, change(1), owner=other)
@@ -315,7 +317,7 @@ def test_a_closed_session_releases_its_votes(node: Node) -> None:
     assert len(waiting) == 1
 
 
-def test_an_inline_commit_waits_its_turn_and_wakes_its_waiters(node: Node) -> None:
+def test_an_inline_commit_waits_its_turn_and_wakes_its_waiters(node: CoordinatorNode) -> None:
     node.commit_inline = lambda data: feed(node.engine, data)[0]
     request = LockRequest(None, A, change(1).SerializeToString(), [oid(1)], ())
     earlier = node.commit(C, change(2))
@@ -329,7 +331,7 @@ def test_an_inline_commit_waits_its_turn_and_wakes_its_waiters(node: Node) -> No
     assert [conflict.serial for conflict in waiter[0].vote.conflicts] == [outcome.tid]
 
 
-def test_a_late_finish_fails_even_if_no_tick_has_expired_the_vote(node: Node) -> None:
+def test_a_late_finish_fails_even_if_no_tick_has_expired_the_vote(node: CoordinatorNode) -> None:
     node.vote(A, change(1))
     waiter = node.vote(B, change(1))
     assert node.finish(A, NOW + 30.0) == [errors.lease_expired()]
@@ -337,17 +339,19 @@ def test_a_late_finish_fails_even_if_no_tick_has_expired_the_vote(node: Node) ->
 
 
 @pytest.mark.parametrize("reason", ["deposed", "overwritten", "exhausted"])
-def test_no_oids_come_from_a_block_that_was_not_reserved(node: Node, reason: str) -> None:
+def test_no_oids_come_from_a_block_that_was_not_reserved(node: CoordinatorNode, reason: str) -> None:
     node.leads = reason != "deposed"
     if reason == "exhausted":
         node.engine.state.next_oid = node.engine.state.oid_limit - 1
     responses = node.oids(1)
-    node.apply(term=2 if reason == "overwritten" else 1)
+    if reason == "overwritten":
+        node.overwrite_log()
+    node.apply()
     assert [event.HasField("failure") for event in responses] == [True]
     assert not node.coordinator.oids.can_allocate(1)
 
 
-def test_oids_can_be_skipped_within_a_block_and_beyond_it(node: Node) -> None:
+def test_oids_can_be_skipped_within_a_block_and_beyond_it(node: CoordinatorNode) -> None:
     responses = node.oids(1)
     for min_oid in (100, 0, 1_000_000, 50):
         node.coordinator.oids.allocate(2, responses.append, min_oid)
@@ -356,7 +360,9 @@ def test_oids_can_be_skipped_within_a_block_and_beyond_it(node: Node) -> None:
 
 
 @pytest.mark.parametrize("is_applied", [False, True])
-def test_a_vote_that_is_repeated_after_its_finish_is_not_a_new_transaction(node: Node, is_applied: bool) -> None:
+def test_a_vote_that_is_repeated_after_its_finish_is_not_a_new_transaction(
+    node: CoordinatorNode, is_applied: bool
+) -> None:
     node.vote(A, change(1))
     first = node.finish(A)
     if is_applied:
@@ -370,7 +376,7 @@ def test_a_vote_that_is_repeated_after_its_finish_is_not_a_new_transaction(node:
 
 
 @pytest.mark.parametrize("is_vote", [False, True])
-def test_a_waiter_that_another_leader_has_committed_gets_its_outcome(node: Node, is_vote: bool) -> None:
+def test_a_waiter_that_another_leader_has_committed_gets_its_outcome(node: CoordinatorNode, is_vote: bool) -> None:
     node.vote(A, change(1))
     waiter = (node.vote if is_vote else node.commit)(B, change(1))
     feed(node.engine, *in_fragments(B, 10, change(1)))
@@ -381,7 +387,7 @@ def test_a_waiter_that_another_leader_has_committed_gets_its_outcome(node: Node,
 
 @pytest.mark.parametrize("is_vote", [False, True])
 def test_a_reservation_turns_back_only_the_writers_of_its_objects(is_vote: bool) -> None:
-    node = Node(reservation_policy=ReservationPolicy(10.0))
+    node = CoordinatorNode(reservation_policy=ReservationPolicy(10.0))
     request = pb.Reserve(id=C, written=[oid(1)], hold_ms=2000, wait_ms=5000)
     node.coordinator.reservations.reserve("session", request, lambda event: None, NOW)
     responses: list[list[pb.Event]] = [[], []]
@@ -395,7 +401,7 @@ def test_a_reservation_turns_back_only_the_writers_of_its_objects(is_vote: bool)
 
 
 def test_the_latest_expired_votes_are_remembered() -> None:
-    node = Node(CoordinatorLimits(max_expired=2))
+    node = CoordinatorNode(CoordinatorLimits(max_expired=2))
     for number, transaction_id in enumerate((A, B, C)):
         node.vote(transaction_id, change(number))
     node.coordinator.tick(NOW + 30.0)

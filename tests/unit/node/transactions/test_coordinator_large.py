@@ -12,8 +12,7 @@ from raftstorage.proto import storage_pb2 as pb
 
 from tests.support.engines import MemoryEngine
 from tests.support.transaction_parts import collect_parts, split_transaction
-from tests.unit.node.transactions.fake_node import NOW, A, B, C, change, oid
-from tests.unit.node.transactions.fake_node_large import Node, reserved
+from tests.unit.node.transactions.harness import NOW, A, B, C, PartsNode, change, oid, reserved
 
 D = b"D" * 16
 WIDE = 12
@@ -26,18 +25,18 @@ def small_bounds(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.fixture
-def node() -> Node:
-    return Node()
+def node() -> PartsNode:
+    return PartsNode()
 
 
-def test_a_large_vote_is_checked_in_slices_and_committed_as_one_sequence(node: Node) -> None:
+def test_a_large_vote_is_checked_in_slices_and_committed_as_one_sequence(node: PartsNode) -> None:
     responses = node.vote(A, change(*range(1, 11), checks=(50,)))
     assert not responses
     assert node.turn() == 2
     assert reserved(responses)
     committed = node.finish(A)
     assert len(node.log) == 5
-    commands = [pb.Command.FromString(data) for data in node.log]
+    commands = [pb.Command.FromString(entry.data) for entry in node.log]
     assert [each.WhichOneof("kind") for each in commands] == ["fragment"] * 4 + ["commit"]
     assert commands[-1].commit.fragments == 4 and commands[0].fragment.tid == commands[-1].commit.tid
     node.apply()
@@ -49,14 +48,14 @@ def test_a_large_vote_is_checked_in_slices_and_committed_as_one_sequence(node: N
     assert node.commit(A, change(*range(1, 11)))[0].committed.tid == tid
 
 
-def test_a_transaction_with_few_objects_is_decided_immediately(node: Node) -> None:
+def test_a_transaction_with_few_objects_is_decided_immediately(node: PartsNode) -> None:
     assert reserved(node.vote(A, change(1, 2)))
     responses = node.commit(B, change(3, 4))
     node.apply()
     assert responses[0].HasField("committed")
 
 
-def test_transactions_applied_between_slices_cause_conflicts(node: Node) -> None:
+def test_transactions_applied_between_slices_cause_conflicts(node: PartsNode) -> None:
     """This holds both for objects that were already checked and for objects that were not."""
     responses = node.vote(A, change(*range(1, 13)))
     node.turn(1)
@@ -72,19 +71,19 @@ def test_transactions_applied_between_slices_cause_conflicts(node: Node) -> None
     assert not node.coordinator._conflict_checks
 
 
-def test_a_duplicate_committed_between_slices_is_detected(node: Node) -> None:
+def test_a_duplicate_committed_between_slices_is_detected(node: PartsNode) -> None:
     """The first attempt is applied from another leader's log while the retry is being checked."""
     transaction = change(*range(1, 11))
     command = pb.CommitCommand(transaction_id=A, tid=oid(77), transaction=transaction.SerializeToString())
     responses = node.commit(A, transaction)
-    node.log.append(pb.Command(commit=command).SerializeToString())
+    node.append(pb.Command(commit=command).SerializeToString())
     node.apply()
     node.turn()
     assert responses[0].committed.tid == oid(77)
     assert node.vote(A, transaction)[0].HasField("vote")
 
 
-def test_a_transaction_being_checked_blocks_no_other(node: Node) -> None:
+def test_a_transaction_being_checked_blocks_no_other(node: PartsNode) -> None:
     responses = node.vote(A, change(*range(1, 11)))
     assert reserved(node.small(B, 3))
     node.turn()
@@ -95,7 +94,7 @@ def test_a_transaction_being_checked_blocks_no_other(node: Node) -> None:
     assert [each.oid for each in responses[0].vote.conflicts] == [oid(3)]
 
 
-def test_the_conflict_check_stays_current_while_waiting_for_a_lock(node: Node) -> None:
+def test_the_conflict_check_stays_current_while_waiting_for_a_lock(node: PartsNode) -> None:
     responses = node.vote(A, change(*range(1, 11)))
     node.small(B, 3)
     node.turn()
@@ -110,7 +109,7 @@ def test_the_conflict_check_stays_current_while_waiting_for_a_lock(node: Node) -
     assert [each.oid for each in responses[0].vote.conflicts] == [oid(9)]
 
 
-def test_an_abort_or_a_closed_session_cancels_the_conflict_check(node: Node) -> None:
+def test_an_abort_or_a_closed_session_cancels_the_conflict_check(node: PartsNode) -> None:
     first, second = node.vote(A, change(*range(1, 11))), node.commit(B, change(*range(1, 11)))
     node.coordinator.abort(A, NOW)
     assert first[0].failure.reason == pb.BUSY
@@ -119,7 +118,7 @@ def test_an_abort_or_a_closed_session_cancels_the_conflict_check(node: Node) -> 
     assert node.coordinator._checking.total.bytes == 0
 
 
-def test_the_same_id_replaces_a_transaction_being_checked(node: Node) -> None:
+def test_the_same_id_replaces_a_transaction_being_checked(node: PartsNode) -> None:
     first = node.vote(A, change(*range(1, 11)))
     second = node.vote(A, change(*range(20, 31)))
     assert first[0].failure.reason == pb.BUSY
@@ -127,13 +126,13 @@ def test_the_same_id_replaces_a_transaction_being_checked(node: Node) -> None:
     assert reserved(second) and reserved(node.small(B, 1))
 
 
-def test_lost_leadership_fails_a_transaction_being_checked(node: Node) -> None:
+def test_lost_leadership_fails_a_transaction_being_checked(node: PartsNode) -> None:
     responses = node.vote(A, change(*range(1, 11)))
     node.coordinator.on_leadership_lost()
     assert responses[0].failure.reason == pb.NOT_LEADER and not node.coordinator.has_deferred_work
 
 
-def test_a_node_that_cannot_propose_responds_and_releases_the_locks(node: Node) -> None:
+def test_a_node_that_cannot_propose_responds_and_releases_the_locks(node: PartsNode) -> None:
     responses = node.commit(A, change(*range(1, 30)))
     node.leads = False
     node.turn()
@@ -142,7 +141,7 @@ def test_a_node_that_cannot_propose_responds_and_releases_the_locks(node: Node) 
     assert reserved(node.small(B, 5))
 
 
-def test_a_finish_that_could_not_be_proposed_can_be_repeated(node: Node) -> None:
+def test_a_finish_that_could_not_be_proposed_can_be_repeated(node: PartsNode) -> None:
     node.vote(A, change(1, 2, 3, 4))
     node.leads = False
     assert node.finish(A)[0].failure.reason == pb.NOT_LEADER
@@ -152,7 +151,7 @@ def test_a_finish_that_could_not_be_proposed_can_be_repeated(node: Node) -> None
     assert responses[0].HasField("committed") and node.engine.reader.load_serial(oid(4), node.engine.last_tid)
 
 
-def test_large_restores_keep_their_order_among_small_ones(node: Node) -> None:
+def test_large_restores_keep_their_order_among_small_ones(node: PartsNode) -> None:
     tids = [n.to_bytes(8, "big") for n in (1000, 2000, 3000)]
     responses = [
         node.commit(A, change(1, tid=tids[0]), large=False),
@@ -166,7 +165,7 @@ def test_large_restores_keep_their_order_among_small_ones(node: Node) -> None:
 # ---- coarse locks ---------------------------------------------------------------------------------------------
 
 
-def test_a_transaction_with_many_objects_takes_the_coarse_lock(node: Node) -> None:
+def test_a_transaction_with_many_objects_takes_the_coarse_lock(node: PartsNode) -> None:
     wide = node.vote(A, change(*range(1, 21), checks=range(30, 40)))
     node.turn()
     assert reserved(wide)
@@ -181,7 +180,7 @@ def test_a_transaction_with_many_objects_takes_the_coarse_lock(node: Node) -> No
     assert A not in writers.values()
 
 
-def test_the_coarse_lock_waits_for_object_locks(node: Node) -> None:
+def test_the_coarse_lock_waits_for_object_locks(node: PartsNode) -> None:
     for held, checks in (((5,), ()), ((), (6,)), ((45,), ())):
         node.ask("vote", B, change(*held, checks=checks), large=False)
         wide = node.vote(A, change(*range(1, 21), checks=range(40, 50)))
@@ -197,7 +196,7 @@ def test_the_coarse_lock_waits_for_object_locks(node: Node) -> None:
     assert reserved(wide), "read locks must be shared"
 
 
-def test_coarse_locked_transactions_run_one_at_a_time(node: Node) -> None:
+def test_coarse_locked_transactions_run_one_at_a_time(node: PartsNode) -> None:
     responses = [node.vote(name, change(*range(at, at + 20))) for at, name in ((100, A), (200, B), (300, C))]
     node.turn()
     assert reserved(responses[0]) and not responses[1] and not responses[2]
@@ -211,7 +210,7 @@ def test_coarse_locked_transactions_run_one_at_a_time(node: Node) -> None:
     assert not node.coordinator._locks.writers and node.coordinator._locks.coarse_holder is None
 
 
-def test_the_lease_of_a_coarse_lock_expires(node: Node) -> None:
+def test_the_lease_of_a_coarse_lock_expires(node: PartsNode) -> None:
     node.vote(A, change(*range(1, 21)))
     node.turn()
     waiting = node.small(B, 3)
@@ -223,7 +222,7 @@ def test_the_lease_of_a_coarse_lock_expires(node: Node) -> None:
 
 
 def test_votes_and_waiting_commits_are_bounded_in_bytes() -> None:
-    node = Node(CoordinatorLimits(max_pending_bytes=5000))
+    node = PartsNode(CoordinatorLimits(max_pending_bytes=5000))
     assert reserved(node.small(A, *range(1, 11)))
     waiting = node.commit(B, change(*range(1, 11)), large=False)
     assert not waiting
@@ -242,7 +241,7 @@ def test_votes_and_waiting_commits_are_bounded_in_bytes() -> None:
 
 
 def test_a_proposal_counts_until_it_is_applied() -> None:
-    node = Node(CoordinatorLimits(max_pending_bytes=5000))
+    node = PartsNode(CoordinatorLimits(max_pending_bytes=5000))
     first = node.commit(A, change(*range(1, 21)), large=False)
     assert node.small(B, *range(30, 41))[0].failure.reason == pb.BUSY
     node.apply()
@@ -252,7 +251,7 @@ def test_a_proposal_counts_until_it_is_applied() -> None:
 
 
 def test_a_transaction_larger_than_the_limit_is_accepted_alone() -> None:
-    node = Node(CoordinatorLimits(max_pending_bytes=1000))
+    node = PartsNode(CoordinatorLimits(max_pending_bytes=1000))
     responses = node.vote(A, change(*range(1, 41)))
     node.turn()
     assert reserved(responses)

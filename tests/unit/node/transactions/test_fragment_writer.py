@@ -8,11 +8,10 @@ from raftstorage.node.transactions import fragment_writer, parts
 from raftstorage.node.transactions.errors import failure_event
 from raftstorage.proto import storage_pb2 as pb
 
-from tests.unit.node.transactions.fake_node import NOW, A, B, C, change, oid
-from tests.unit.node.transactions.fake_node_large import Node, reserved
+from tests.unit.node.transactions.harness import NOW, A, B, C, PartsNode, change, oid, reserved
 
 
-class InterleavingNode(Node):
+class InterleavingNode(PartsNode):
     """A node whose cluster supports interleaved fragments. Set `full` to simulate a full disk."""
 
     def __init__(self) -> None:
@@ -23,7 +22,7 @@ class InterleavingNode(Node):
         )
 
     def kinds(self) -> list[str]:
-        return [str(pb.Command.FromString(data).WhichOneof("kind")) for data in self.log]
+        return [str(pb.Command.FromString(entry.data).WhichOneof("kind")) for entry in self.log]
 
 
 @pytest.fixture
@@ -87,7 +86,7 @@ def test_a_full_disk_fails_the_transaction_and_leaves_nothing(node: Interleaving
     for _ in range(4):
         node.apply()
     assert again[0].HasField("committed")
-    node.log += [b""] * 4
+    node.propose_many([b""] * 4)
     node.apply()
     assert not node.engine.fragments.has_orphans and len(list(node.engine.state.store.scan("records", b""))) == 12
 

@@ -1,62 +1,47 @@
-"""Joint commits on the leader and in the engine, with a fake log between them."""
+"""Joint commits on the leader and in the engine, with a mock log between them."""
 
 from __future__ import annotations
 
 import random
-from collections.abc import Sequence
 from typing import Any
 
 import pytest
-from raftstorage.node.engine.addressing import command_prefix, database_number
-from raftstorage.node.engine.databases import Databases
+from raftstorage.node.engine.addressing import database_number
 from raftstorage.node.engine.types import Z64
 from raftstorage.node.raft.membership import Membership
-from raftstorage.node.raft.types import Entry, EntryKind, NotLeader
+from raftstorage.node.raft.types import EntryKind
+from raftstorage.node.replica.admission import PendingIO
 from raftstorage.node.replica.budgets import Budgets
+from raftstorage.node.replica.database import DatabaseDriver
 from raftstorage.node.transactions.coordinator import Coordinator
 from raftstorage.node.transactions.joint import MAX_PARTICIPANT_BYTES, JointCommits
 from raftstorage.node.transactions.pending import PendingTransaction
 from raftstorage.node.versions import FEATURE_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 
-from tests.support.memory_store import MemoryStore
+from tests.support.mock_leader import MockLeader
 from tests.support.transaction_parts import collect_parts
-from tests.unit.node.transactions.fake_node import NOW, A, B, C, change, oid
+from tests.unit.node.transactions.harness import NOW, A, B, C, change, oid
 
 LEASE = 30.0
 
 
-class _DatabaseLog:
-    def __init__(self, leader: Leader, number: int) -> None:
-        self._leader, self._prefix = leader, command_prefix(number)
-
-    @property
-    def term(self) -> int:
-        return self._leader.term
-
-    def propose(self, data: bytes) -> int:
-        return self.propose_many([data])
-
-    def propose_many(self, data: Sequence[bytes]) -> int:
-        return [self._leader.propose(self._prefix + each) for each in data][0]  # noqa: RUF015
-
-
-class Leader:
-    """The coordinators of three databases, and a log that holds back proposals until `apply` is called."""
+class Leader(MockLeader):
+    """A mock leader with the real coordinators of three databases."""
 
     def __init__(self) -> None:
-        self.databases = Databases(MemoryStore())
-        self.term, self.leads, self.now = 1, True, NOW
-        self.log = [Entry(1, 1, EntryKind.MEMBERSHIP, Membership(level=FEATURE_LEVEL).encode())]
+        super().__init__()
+        self.now = NOW
+        self.views, self.pending_io = {}, PendingIO()  # for DatabaseDriver
+        self.append(Membership(level=FEATURE_LEVEL).encode(), EntryKind.MEMBERSHIP)
         self.coordinators: dict[int, Coordinator] = {}
         self.change_catalog(create=pb.CatalogCommand.Create(names=["a", "b"], ids=[A, B]))
-        self.apply()
+        self.drain()
         self.budgets, self.joint_commits = Budgets(), JointCommits(self.propose)
         for number, engine in self.databases.engines.items():
-            log: Any = _DatabaseLog(self, number)
             self.coordinators[number] = coordinator = Coordinator(
                 engine,
-                log,
+                DatabaseDriver(self, number),
                 lambda: self.now,
                 LEASE,
                 can_interleave=lambda: True,
@@ -67,20 +52,14 @@ class Leader:
             coordinator.fragment_writer.window = 2
 
     def change_catalog(self, **change: Any) -> None:
-        request_id = (self.databases.applied_index + len(self.log)).to_bytes(16, "big")
+        request_id = self.last_index.to_bytes(16, "big")
         self.propose(pb.Command(catalog=pb.CatalogCommand(request_id=request_id, **change)).SerializeToString())
 
-    def propose(self, data: bytes, kind: EntryKind = EntryKind.COMMAND) -> int:
-        if not self.leads:
-            raise NotLeader("no")
-        self.log.append(Entry(self.term, self.databases.applied_index + len(self.log) + 1, kind, data))
-        return self.log[-1].index
-
-    def apply(self, count: int = 1 << 30) -> None:
+    def drain(self, count: int = 1 << 30) -> None:
         """Apply up to `count` entries one by one, including those that are proposed meanwhile."""
         while self.log and count:
             count -= 1
-            ((entry, outcome),) = self.databases.apply([self.log.pop(0)])
+            ((entry, outcome),) = self.apply(1)
             for number in self.coordinators.keys() - self.databases.engines.keys():
                 self.coordinators.pop(number).on_leadership_lost()
             for number, result in outcome.participants or [(database_number(entry.data), outcome)]:
@@ -94,8 +73,8 @@ class Leader:
             each.on_leadership_lost()
         del self.log[kept:]
         self.term, self.leads = self.term + 1, True
-        self.propose(b"", EntryKind.NOOP)
-        self.apply()
+        self.append(b"", EntryKind.NOOP)
+        self.drain()
         for each in self.coordinators.values():
             each.on_leader_ready()
 
@@ -159,7 +138,7 @@ def test_one_entry_commits_all_participants_with_one_tid() -> None:
     assert not leader.log
     second = leader.finish(2, B, PAIR)
     assert len(leader.log) == 1
-    leader.apply()
+    leader.drain()
     assert first[0].committed.tid == second[0].committed.tid == leader.serial(0, 0) == leader.serial(2, 0) != Z64
     assert leader.serial(1, 0) == Z64
     leader.assert_idle()
@@ -171,7 +150,7 @@ def test_a_participant_whose_partner_never_arrives_times_out_and_releases_its_lo
     waiting = leader.finish(0, A, PAIR)
     blocked = leader.send(0, B, change(0))
     leader.tick(LEASE)
-    leader.apply()
+    leader.drain()
     assert reasons(waiting) == [pb.BUSY]
     assert blocked[0].committed.tid == leader.serial(0, 0)
     leader.assert_idle()
@@ -183,7 +162,7 @@ def test_a_conflict_in_one_database_writes_nothing_and_is_reported_only_there() 
     conflicting = leader.send(
         1, B, change(0, base=b"\xff" * 8), PAIR
     )  # only the log can reject a serial from the future
-    leader.apply()
+    leader.drain()
     assert reasons(innocent, conflicting) == [pb.BUSY, pb.CONFLICT]
     assert leader.serial(0, 0) == leader.serial(1, 0) == Z64
     leader.assert_idle()
@@ -205,9 +184,9 @@ def test_dropping_a_database_fails_the_whole_commit(large: bool) -> None:
     kept = leader.send(1, A, change(0, 1, 2, 3), PAIR, large=large)
     leader.send(2, B, change(0, 1, 2, 3), PAIR, large=large)
     later = leader.send(1, C, change(4, 5), large=True)
-    leader.apply()
+    leader.drain()
     leader.tick(0)
-    leader.apply()
+    leader.drain()
     assert reasons(kept) == [pb.LEADERSHIP_LOST if large else pb.BUSY]
     assert leader.serial(1, 0) == Z64
     assert later[0].committed.tid == leader.serial(1, 4)
@@ -226,7 +205,7 @@ def test_the_queues_of_all_databases_continue_after_a_large_joint_commit(leads: 
     leader.leads = leads
     writers[0].fill_window()
     assert not any(writer.queue for writer in writers)
-    leader.apply()
+    leader.drain()
     assert [event.HasField("committed") for (event,) in responses] == [leads] * 4
     leader.assert_idle()
 
@@ -239,7 +218,7 @@ def test_a_joint_commit_between_fragments_gets_a_lower_tid_or_waits(is_partner_a
     if is_partner_ahead:
         leader.send(2, A, change(0))
     responses = [leader.send(number, B, change(9), PAIR) for number in (1, 2)]
-    leader.apply()
+    leader.drain()
     assert reasons(*responses) == [pb.BUSY if is_partner_ahead else 0] * 2
     assert leader.serial(1, 9) == leader.serial(2, 9) < large[0].committed.tid
     leader.assert_idle()
@@ -333,14 +312,14 @@ def test_random_histories_are_atomic_and_serializable(rng: random.Random) -> Non
             elif roll < 0.03:
                 leader.tick(rng.choice([0, 0, 1, LEASE]))
             elif roll < 0.25:
-                leader.apply(rng.randint(1, 3))
+                leader.drain(rng.randint(1, 3))
             else:
                 (client := rng.choice(active)).step()
                 if client.tid is not None:
                     active.remove(client)
                     done.append(client)
         assert not active
-        leader.apply()
+        leader.drain()
         leader.tick(LEASE)
         leader.assert_idle()
         serials = {(number, oid(key)): Z64 for number in range(3) for key in range(12)}

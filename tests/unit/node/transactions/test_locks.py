@@ -6,7 +6,7 @@ from raftstorage.node.transactions.locks import ALL_OBJECTS, contention_failure
 from raftstorage.node.transactions.pending import CoordinatorLimits
 from raftstorage.proto import storage_pb2 as pb
 
-from tests.unit.node.transactions.fake_node import NOW, A, Node, change
+from tests.unit.node.transactions.harness import NOW, A, CoordinatorNode, change
 
 
 def name(number: int) -> bytes:
@@ -14,7 +14,7 @@ def name(number: int) -> bytes:
 
 
 def test_the_wait_queue_of_one_object_is_limited() -> None:
-    node = Node(CoordinatorLimits(max_waiting_per_object=2))
+    node = CoordinatorNode(CoordinatorLimits(max_waiting_per_object=2))
     node.vote(A, change(1))
     first, second = node.vote(name(1), change(1)), node.vote(name(2), change(1))
     assert node.vote(name(3), change(1))[0].failure.reason == pb.BUSY
@@ -26,7 +26,7 @@ def test_the_wait_queue_of_one_object_is_limited() -> None:
 
 
 def test_an_aborted_waiter_learns_which_object_it_waited_for() -> None:
-    node = Node()
+    node = CoordinatorNode()
     node.vote(A, change(1))
     waiting = node.vote(name(1), change(2, 1))
     node.coordinator.abort(name(1), NOW)
@@ -38,7 +38,7 @@ def test_an_aborted_waiter_learns_which_object_it_waited_for() -> None:
 
 def test_many_waiters_are_retried_over_several_slices() -> None:
     """No other transaction overtakes them meanwhile."""
-    node = Node(CoordinatorLimits(retries_per_slice=10))
+    node = CoordinatorNode(CoordinatorLimits(retries_per_slice=10))
     objects = range(1, 21)
     node.vote(A, change(*objects))
     first = [node.vote(name(10 * number), change(number)) for number in objects]
@@ -57,7 +57,7 @@ def test_many_waiters_are_retried_over_several_slices() -> None:
 
 
 def test_no_waiter_is_retried_after_leadership_is_lost() -> None:
-    node = Node(CoordinatorLimits(retries_per_slice=1))
+    node = CoordinatorNode(CoordinatorLimits(retries_per_slice=1))
     node.vote(A, change(1, 2, 3))
     waiting = [node.vote(name(number), change(number)) for number in (1, 2, 3)]
     node.coordinator.abort(A, NOW)

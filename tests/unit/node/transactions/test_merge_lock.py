@@ -15,12 +15,12 @@ from raftstorage.proto import LAST_TICKET
 from raftstorage.proto import storage_pb2 as pb
 
 from tests.support.transaction_parts import collect_parts, split_transaction
-from tests.unit.node.transactions.fake_node import NOW, A, B, C, Node, change, oid
+from tests.unit.node.transactions.harness import NOW, A, B, C, CoordinatorNode, change, oid
 
 LEASE = 30
 
 
-class Leader(Node):
+class Leader(CoordinatorNode):
     """Objects 1 and 2 exist, so a change that is based on no revision conflicts."""
 
     def __init__(self, in_parts=False, limits=None, **options):
@@ -256,7 +256,7 @@ def test_several_slow_merges_commit_beside_a_busy_rival(leader, merge_seconds):
             transaction = leader.current(1)
             yield from [None] * seconds
         assert leader.finish(name, now) == []
-        leader.apply(now)
+        leader.apply(now=now)
         if seconds:
             votes.append(sent)
 

@@ -50,8 +50,8 @@ class Claim:
         return "granted" if event.reserved.last_tid else "queued"
 
 
-class Leader:
-    """A queue with a manual clock. Each letter stands for an object."""
+class ClockedQueue:
+    """A real queue with a manual clock. It needs no log. Each letter stands for an object."""
 
     def __init__(self, max_hold_seconds=10.0, budget=None):
         self.now, self.wall_clock, self.last_tid = 0.0, 1000.0, b"first"
@@ -81,7 +81,7 @@ class Leader:
 
 @pytest.fixture
 def leader():
-    return Leader()
+    return ClockedQueue()
 
 
 def states(*claims):
@@ -179,7 +179,7 @@ def test_a_vote_that_never_ends_does_not_make_a_reservation_hold_for_longer(lead
 
 
 def test_the_operator_can_disable_reservations():
-    assert Leader(max_hold_seconds=0).reserve("a").state == "BUSY"
+    assert ClockedQueue(max_hold_seconds=0).reserve("a").state == "BUSY"
 
 
 @pytest.mark.parametrize("limit", [Amount(4, 1 << 20), Amount(1000, 4 * OID_OVERHEAD_BYTES)])
@@ -187,7 +187,7 @@ def test_one_database_cannot_use_up_the_budget(monkeypatch, limit):
     monkeypatch.setattr(reservations, "MAX_RESERVATIONS", limit)
     budget = Budget()
     budget.is_shared = True
-    greedy, neighbour = Leader(budget=budget), Leader(budget=budget)
+    greedy, neighbour = ClockedQueue(budget=budget), ClockedQueue(budget=budget)
     claims = [greedy.reserve("a") for _ in range(3)]
     assert states(*claims, neighbour.reserve("a")) == "granted waiting BUSY granted"
     greedy.queue.on_leadership_lost()
@@ -283,7 +283,7 @@ def test_the_queue_agrees_with_a_model_that_recomputes_every_wait(leader, number
 
 
 def measure_reservations(letters):
-    leader = Leader()
+    leader = ClockedQueue()
     gc.collect()  # empties the interpreter's free lists, whose reuse tracemalloc does not see
     tracemalloc.start()
     try:
@@ -302,11 +302,11 @@ def test_overlapping_reservations_need_no_more_memory_than_unrelated_ones():
 
 @pytest.mark.parametrize(("attempt_ms", "state"), [(0, "granted"), (9_999, "granted"), (10_000, "BUSY")])
 def test_attempt_that_outlasts_the_longest_hold_is_refused(attempt_ms, state):
-    assert Leader().reserve("a", attempt_ms=attempt_ms).state == state
+    assert ClockedQueue().reserve("a", attempt_ms=attempt_ms).state == state
 
 
 def test_stall_is_reported_only_behind_one_slow_holder():
-    leader = Leader()
+    leader = ClockedQueue()
     first, second = leader.reserve("a", attempt_ms=5000), leader.reserve("a", attempt_ms=5000)
     direct, indirect = leader.reserve("ab", stall_ms=800), leader.reserve("b", stall_ms=800)
     patient = leader.reserve("a")
@@ -329,7 +329,7 @@ def test_stall_is_reported_only_behind_one_slow_holder():
     [(1000, 1.4, False), (1000, 1.5, True), (5000, 0.7, False), (5000, 0.8, True)],
 )
 def test_holder_is_slow_only_if_it_takes_much_longer_than_the_waiter(holder_ms, now, is_stalled):
-    leader = Leader()
+    leader = ClockedQueue()
     leader.reserve("a", attempt_ms=holder_ms)
     waiter, peer = (leader.reserve("a", attempt_ms=ms, stall_ms=800) for ms in (100, holder_ms))
     leader.queue.tick(now)

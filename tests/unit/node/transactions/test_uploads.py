@@ -1,26 +1,27 @@
-"""The upload scheduler's removals, repeated chunks and window. The log is a fake that applies on demand."""
+"""The upload scheduler's removals, repeated chunks and window. The log is a mock that applies on demand."""
 
 from dataclasses import replace
 from unittest.mock import Mock
 
 import pytest
 from raftstorage.node.engine.schema import UPLOAD_OVERHEAD_BYTES
-from raftstorage.node.raft.types import Entry, EntryKind, Role
+from raftstorage.node.raft.membership import Membership
+from raftstorage.node.raft.types import Entry, EntryKind
 from raftstorage.node.transactions.uploads import EXPIRY_INTERVAL_SECONDS, IDLE_TIMEOUT_MS, UploadScheduler
 from raftstorage.proto import DISCARD_UPLOADS_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 
 from tests.support.engine_commands import change
+from tests.support.mock_leader import MockLeader
 from tests.unit.node.engine.blob_commands import OTHER, UP, commit, with_blob
-from tests.unit.node.service.harness import FakeDriver
 
 
-class Leader(FakeDriver):
+class Leader(MockLeader):
     def __init__(self):
         super().__init__()
-        membership = replace(self.membership, level=DISCARD_UPLOADS_LEVEL)
+        membership = replace(Membership.initial({1: "one:1", 2: "two:2"}), level=DISCARD_UPLOADS_LEVEL)
         self.engine.apply(Entry(1, 1, EntryKind.MEMBERSHIP, membership.encode()))
-        self.held, self.time, self.events, self.other_commits = True, 1.0, [], Mock(return_value=0)
+        self.time, self.events, self.other_commits = 1.0, [], Mock(return_value=0)
         self.uploads = UploadScheduler(self.engine, self, lambda: self.time, 4, other_commits=self.other_commits)
         self.on_applied.append(self.uploads.on_applied)
 
@@ -88,13 +89,13 @@ def test_a_removal_is_proposed_again_after_a_change_of_leader(leader):
 
 
 def test_a_deposed_leader_retains_nothing(leader):
-    leader.role, leader.time = Role.FOLLOWER, IDLE_TIMEOUT_MS
+    leader.leads, leader.time = False, IDLE_TIMEOUT_MS
     leader.send(3, b"d")
     leader.uploads.discard([UP])
     leader.uploads.tick(0.0)
     assert [event.failure.reason for event in leader.events] == [pb.NOT_LEADER]
     assert (leader.uploads.amount_of("session"), leader.uploads.discarded_bytes) == ((0, 0), 0)
-    leader.role = Role.LEADER
+    leader.leads = True
     for now, entries in ((EXPIRY_INTERVAL_SECONDS - 1, 0), (EXPIRY_INTERVAL_SECONDS, 1)):
         leader.uploads.tick(now)
         assert leader.backlog.items == entries
@@ -117,7 +118,7 @@ def test_a_chunk_that_repeats_a_file_waits_for_its_entry(leader):
     leader.uploads.add_file(pb.BlobFileCommand(upload_id=OTHER, file=b"malformed", size=2), leader.events.append)
     leader.send(0, b"ab", OTHER)
     assert (leader.backlog.items, leader.uploads.unapplied_bytes, leader.events) == (1, 0, [])
-    assert pb.Command.FromString(leader._log[0]).blob_file.stamp == 1000
+    assert pb.Command.FromString(leader.log[0].data).blob_file.stamp == 1000
     leader.apply()
     assert [event.failure.reason for event in leader.events] == [pb.INVALID] * 2
     assert leader.uploads._window_use.amount() == (0, 0) and not leader.uploads._tails

@@ -13,7 +13,7 @@ from raftstorage.proto import IN_PLACE_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 
 from tests.support.engine_commands import feed, in_fragments
-from tests.unit.node.transactions.fake_node import NOW, A, B, C, Node, change, oid
+from tests.unit.node.transactions.harness import NOW, A, B, C, CoordinatorNode, change, oid
 
 OPERATOR = "the operator's session"
 
@@ -21,7 +21,7 @@ OPERATOR = "the operator's session"
 @pytest.fixture
 def node():
     """A node with the objects 1 and 2."""
-    node = Node()
+    node = CoordinatorNode()
     membership = replace(Membership.initial({1: "a:1"}), level=IN_PLACE_LEVEL)
     node.engine.apply(Entry(1, 1, EntryKind.MEMBERSHIP, membership.encode()))
     node.commit(bytes(16), change(1, 2))

@@ -16,7 +16,7 @@ from tests.support.engines import MemoryEngine
 from tests.support.memory_store import MemoryStore
 from tests.unit.node.engine.catalog_commands import apply, create
 from tests.unit.node.engine.site_commands import TAKEOVER, follow, set_site_role
-from tests.unit.node.transactions.fake_node import Node
+from tests.unit.node.transactions.harness import CoordinatorNode
 
 FAR = 1 << 32
 at_both_levels = pytest.mark.parametrize("level", [OID_SKIP_LEVEL - 1, OID_SKIP_LEVEL])
@@ -63,7 +63,7 @@ def test_only_a_forced_promotion_skips_oids(level, is_forced):
 
 
 def test_a_requested_skip_discards_the_leaders_block():
-    node = Node()
+    node = CoordinatorNode()
     node.oids(1)
     node.apply()
     node.coordinator.oids.allocate(1, lambda event: None, FAR)

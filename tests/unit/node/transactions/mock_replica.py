@@ -1,4 +1,4 @@
-"""A coordinator with an engine and a log, for property tests with several nodes."""
+"""A mock replica, for property tests with several nodes."""
 
 from __future__ import annotations
 
@@ -14,8 +14,12 @@ from tests.support.fuzzing import Reply
 LEASE = 30.0
 
 
-class Node:
-    """A coordinator with its engine and a log of (term, data), which other nodes may truncate."""
+class MockReplica:
+    """A coordinator with its engine and a log of (term, data), which other nodes may truncate.
+
+    Unlike `MockLeader`, it keeps its whole log for elections, and applies the entries that the cluster committed,
+    which may differ from its own.
+    """
 
     def __init__(self, world: Any, limits: CoordinatorLimits) -> None:
         self.world = world

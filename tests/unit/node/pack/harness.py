@@ -1,17 +1,17 @@
-"""A fake node for pack tests: an engine, an in-memory log and a packer."""
+"""Test harness: a packer on a mock leader."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from raftstorage.node.engine.types import Z64
+from raftstorage.node.engine.types import Z64, ApplyResult
 from raftstorage.node.pack.packer import Packer, SubscriberWaitPolicy
-from raftstorage.node.raft.types import Entry, EntryKind, NotLeader
+from raftstorage.node.raft.types import Entry
 from raftstorage.proto import SUBSCRIPTIONS_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 
 from tests.support.engine_commands import p64, run
-from tests.support.engines import MemoryEngine
+from tests.support.mock_leader import MockLeader
 
 ONE, TWO = b"1" * 16, b"2" * 16
 
@@ -22,14 +22,11 @@ def record(*oids: int, size: int = 0) -> bytes:
     return b"\x80\x03cmodule\nClass\nq\x00.\x80\x03]q\x01(C%c" % size + b"x" * size + refs + b"e."
 
 
-class Node:
-    """An engine with an in-memory log. Proposed entries stay in the log until `apply` is called."""
+class PackerNode(MockLeader):
+    """A mock leader with a real packer."""
 
     def __init__(self) -> None:
-        self.engine = MemoryEngine()
-        self.log: list[Entry] = []
-        self.term = 1
-        self.leads = True
+        super().__init__()
         self.keeps = True
         self.collected: set[int] = set()  # The oids proposed as garbage.
         self.replies: list[pb.Event] = []
@@ -39,30 +36,21 @@ class Node:
             self.engine, lambda: SUBSCRIPTIONS_LEVEL, lambda: self.now, 1000, lambda: self.is_low_on_space
         )
         self.packer = Packer(self.engine, self, lambda: self.keeps, awaiting)
+        self.on_proposed += [self.packer.on_proposed, self._record_garbage]
+        self.on_applied.append(self.packer.on_applied)
         self._tid = 100
 
-    @property
-    def last_index(self) -> int:
-        return self.engine.applied_index + len(self.log)
-
-    def propose(self, data: bytes) -> int:
-        return self.propose_many([data])
-
-    def propose_many(self, data: Sequence[bytes]) -> int:
-        if not self.leads:
-            raise NotLeader("no")
-        first = self.last_index + 1
-        self.log += [Entry(self.term, first + at, EntryKind.COMMAND, each) for at, each in enumerate(data)]
-        self.packer.on_proposed(first, data)
+    def _record_garbage(self, first: int, data: Sequence[bytes]) -> None:
         for each in data:
             garbage = pb.Command.FromString(each).collect.oids
             self.collected |= {int.from_bytes(garbage[at : at + 8], "big") for at in range(0, len(garbage), 8)}
-        return first
 
-    def apply(self, max_entries: int = 1 << 30) -> None:
-        some, self.log = self.log[:max_entries], self.log[max_entries:]
-        for entry in some:
-            self.packer.on_applied([(entry, self.engine.apply(entry))])
+    def apply(self, max_entries: int | None = None) -> list[tuple[Entry, ApplyResult]]:
+        """Apply each entry as a batch of its own, so that the packer sees every state of the engine."""
+        applied = []
+        for _ in self.log[:max_entries]:
+            applied += super().apply(1)
+        return applied
 
     def write(self, objects: dict[int, Iterable[int]], pieces: int = 0, apply: bool = True) -> bytes:
         """Propose a transaction in which each object refers to the oids that it maps to, and return its tid."""
@@ -118,8 +106,8 @@ class Node:
                 return found
 
 
-def leading() -> Node:
+def leading() -> PackerNode:
     """Return a node that is the leader."""
-    made = Node()
+    made = PackerNode()
     made.packer.became_ready()
     return made
