@@ -144,6 +144,13 @@ def test_one_entry_commits_all_participants_with_one_tid() -> None:
     leader.assert_idle()
 
 
+def test_a_leader_that_cannot_propose_rejects_all_participants_and_releases_their_locks() -> None:
+    leader = Leader()
+    leader.leads = False
+    assert reasons(*(leader.send(number, A, change(0), PAIR) for number in (1, 2))) == [pb.NOT_LEADER] * 2
+    leader.assert_idle()
+
+
 def test_a_participant_whose_partner_never_arrives_times_out_and_releases_its_locks() -> None:
     leader = Leader()
     leader.send(0, A, change(0), vote=True)
