@@ -11,6 +11,7 @@ import pytest
 
 from docs.generate import COMMAND, PAGES, REFERENCE_DIRECTORY, find_stale_pages, python_api
 from docs.generate.markdown import format_docstring
+from tests.support.manual import remove_blocks
 
 pytestmark = pytest.mark.integration
 
@@ -82,7 +83,7 @@ def test_site_numbers_steps_as_the_sources_do(site: Path) -> None:
     for source in (ROOT / "docs").rglob("*.md"):
         page = source.relative_to(ROOT / "docs").with_suffix("")
         html = (site / (page.parent if page.name == "index" else page) / "index.html").read_text("utf-8")
-        prose = re.sub(r"```.*?```", "", source.read_text("utf-8"), flags=re.DOTALL)
+        prose = remove_blocks(source.read_text("utf-8"))
         lists = re.findall(r"<ol>.*?</ol>", re.sub(r"<ul>.*?</ul>", "", html, flags=re.DOTALL), re.DOTALL)
         written[page] = [int(number) for number in re.findall(r"^(\d+)\. ", prose, re.MULTILINE)]
         built[page] = [index + 1 for steps in lists for index in range(steps.count("<li>"))]

@@ -22,8 +22,9 @@ from urllib.request import Request, urlopen
 
 from raftstorage.ops.child import PARENT_VARIABLE
 
+from tests.support.manual import read_blocks
+
 ROOT = Path(__file__).parents[2]
-DOCUMENT = ROOT / "docs" / "guide" / "zodb.md"
 #: The credentials of the instance's initial manager.
 ADMIN = ("admin", "secret")
 #: Zope imports hundreds of modules before it serves requests.
@@ -45,8 +46,7 @@ FAULT = re.compile(r"Traceback|\b(?:ERROR|CRITICAL)\b")
 
 def documented_lines() -> str:
     """Return the database section of zope.conf from the manual."""
-    section = DOCUMENT.read_text().split("\n## Zope\n")[1].split("\n## ")[0]
-    return section.split("\n```\n")[1]
+    return read_blocks("guide/zodb.md", "Zope", language="")[0].removesuffix("\n")
 
 
 class Response(NamedTuple):

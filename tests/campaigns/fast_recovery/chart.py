@@ -18,10 +18,10 @@ import yaml
 from tests.campaigns.fast_recovery.systemd import SECTION
 from tests.campaigns.kubernetes import manual
 from tests.campaigns.systemd.machines import require
-from tests.campaigns.systemd.manual import read_blocks
 from tests.support.helm.charts import ROOT, Manifests, parse, pinned_helm, stateful_set, template
 from tests.support.helm.kubelet import Kubelet
 from tests.support.helm.pods import NAME, command, task_pod
+from tests.support.manual import read_blocks
 from tests.support.network import Namespaces
 
 MAX_PODS = 12

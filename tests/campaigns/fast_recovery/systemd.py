@@ -20,7 +20,8 @@ from tests.bench.old_site_source import Totals, prepare_site
 from tests.campaigns.systemd import procedures
 from tests.campaigns.systemd.local import LocalMachines, ZodbSite
 from tests.campaigns.systemd.machines import NODES, require
-from tests.campaigns.systemd.manual import OPERATIONS, PLONE, read_blocks
+from tests.campaigns.systemd.manual import OPERATIONS, PLONE
+from tests.support.manual import read_blocks
 
 MACHINES = range(1, 7)
 SECTION = "operations/disaster-recovery.md", "Recover a large site quickly"

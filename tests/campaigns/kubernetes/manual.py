@@ -3,24 +3,23 @@
 from __future__ import annotations
 
 import re
-import textwrap
 from pathlib import Path
 
 import yaml
 
 from tests.campaigns.kubernetes.api import Object
+from tests.support.manual import DOCS, find_blocks, remove_blocks
 
 ROOT = Path(__file__).parents[3]
 #: The values of the manual's placeholders. The image is imported under the name that Docker Hub would give it.
 PLACEHOLDERS = {"REGISTRY": "docker.io/library", "BUCKET": "backups", "NAMESPACE": "default"}
 #: A glob pattern for the pages on the chart, which are searched as one page.
 CHART_PAGES = "kubernetes*.md"
-_BLOCK = re.compile(r"^ *```\w+\n(.*?)^ *```", re.DOTALL | re.MULTILINE)
 
 
 def block(containing: str, page: str = CHART_PAGES, **placeholders: str) -> str:
     """Return the only code block of the page that contains the given text."""
-    blocks = map(textwrap.dedent, _BLOCK.findall(_read(page)))
+    blocks = find_blocks(_read(page))
     return _fill(_only([each for each in blocks if containing in each], containing), placeholders)
 
 
@@ -31,7 +30,7 @@ def manifest(containing: str, page: str = CHART_PAGES, **placeholders: str) -> O
 
 def span(containing: str, page: str = CHART_PAGES, **placeholders: str) -> str:
     """Return the only inline code of the page that contains the given text."""
-    spans = re.findall(r"`([^`]+)`", _BLOCK.sub("", _read(page)))
+    spans = re.findall(r"`([^`]+)`", remove_blocks(_read(page)))
     return _fill(_only([each for each in spans if containing in each], containing), placeholders)
 
 
@@ -41,7 +40,7 @@ def inline_values(containing: str) -> Object:
 
 
 def _read(page: str) -> str:
-    return "\n".join(path.read_text() for path in sorted((ROOT / "docs" / "operations").glob(page)))
+    return "\n".join(path.read_text() for path in sorted((DOCS / "operations").glob(page)))
 
 
 def _only(found: list[str], containing: str) -> str:

@@ -34,7 +34,8 @@ from tests.bench.harness import run
 from tests.campaigns.plone.editors import Editors
 from tests.campaigns.plone.origins import ORIGINS, Origin
 from tests.campaigns.plone.site import Site
-from tests.campaigns.systemd.manual import MOVING, PLONE, read_blocks
+from tests.campaigns.systemd.manual import MOVING, PLONE
+from tests.support.manual import read_blocks
 
 CREATE = read_blocks(PLONE, "Create the database")[0].splitlines()[0]
 FIRST_IMPORT, LAST_IMPORT, VERIFY = map(str.strip, read_blocks(MOVING, "Move in"))

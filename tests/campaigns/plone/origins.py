@@ -5,14 +5,13 @@ from __future__ import annotations
 import re
 from contextlib import ExitStack
 from pathlib import Path
-from textwrap import dedent
 
 from raftstorage.ops.bench.postgresql import postgresql_server
 from raftstorage.ops.bench.zeo import zeo_server
 
-from tests.campaigns.plone.site import ROOT
+from tests.support.manual import find_blocks, read_page
 
-GUIDE = (ROOT / "docs/guide/moving-plone.md").read_text()
+GUIDE = read_page("guide/moving-plone.md")
 
 
 class Origin(ExitStack):
@@ -58,8 +57,8 @@ class RelStorage(Origin):
         super().__init__()
         self.directory = base
         (self.variable,) = re.findall(r"old=relstorage.*", GUIDE)
-        (printed,) = re.findall(r" *%import relstorage.*</relstorage>\n", GUIDE, re.DOTALL)
-        text = re.sub("dsn .*", f"dsn {self.enter_context(postgresql_server()).dsn}", dedent(printed))
+        (printed,) = [each for each in find_blocks(GUIDE) if "%import relstorage" in each]
+        text = re.sub("dsn .*", f"dsn {self.enter_context(postgresql_server()).dsn}", printed)
         (base / "relstorage.conf").write_text(text)
         self.section = text.replace("import-cache", "{var}/relstorage-blobs")
 

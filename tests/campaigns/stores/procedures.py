@@ -17,9 +17,9 @@ from raftstorage.ops.local import LocalCluster
 from raftstorage.proto.stores.interface import BACKUP_KEY_VARIABLE, Refused, StoreError
 from raftstorage.proto.stores.locations import open_blob_store
 
-from tests.campaigns.systemd.manual import read_blocks
 from tests.campaigns.tier.setting import content
 from tests.support.ledger import run
+from tests.support.manual import read_blocks
 from tests.support.polling import wait_for
 from tests.unit.ops.backups.comparison import digest
 

@@ -10,9 +10,10 @@ from collections.abc import Callable
 from tests.campaigns.systemd import procedures
 from tests.campaigns.systemd.lab import ADMIN, Lab
 from tests.campaigns.systemd.machines import NODES, require
-from tests.campaigns.systemd.manual import OPERATIONS, PLONE, UNIT, read_blocks
+from tests.campaigns.systemd.manual import OPERATIONS, PLONE, UNIT
 from tests.campaigns.systemd.plone import PloneSite
 from tests.campaigns.systemd.procedures import require_three_voters, set_option
+from tests.support.manual import read_blocks
 
 
 def read_pids(lab: Lab) -> list[str]:

@@ -21,8 +21,9 @@ import psutil
 from tests.campaigns.hosts.network import Hosts, enter_network
 from tests.campaigns.systemd.cache import PLONE_VERSIONS
 from tests.campaigns.systemd.machines import NODES, Machines, require
-from tests.campaigns.systemd.manual import PRODUCTION, ROOT, read_blocks
+from tests.campaigns.systemd.manual import PRODUCTION, ROOT
 from tests.campaigns.systemd.site import LOGIN
+from tests.support.manual import read_blocks
 from tests.support.network import own_name
 from tests.unit.ops.backups.real_stores import seaweedfs
 

@@ -9,8 +9,9 @@ from tests.campaigns.plone.site import PASSWORD, fetch, fetch_json
 from tests.campaigns.systemd.cache import PLONE_VERSIONS
 from tests.campaigns.systemd.lab import SITE, Lab
 from tests.campaigns.systemd.machines import require
-from tests.campaigns.systemd.manual import MOVING, PLONE, read_blocks
+from tests.campaigns.systemd.manual import MOVING, PLONE
 from tests.campaigns.systemd.site import Site
+from tests.support.manual import read_blocks
 
 CHECKOUT = "/home/plone/new"
 OLD_PORT, NEW_PORT = 8080, 8081

@@ -6,8 +6,9 @@ import re
 import time
 
 from tests.campaigns.systemd.machines import Machines, require
-from tests.campaigns.systemd.manual import MOVING, OPERATIONS, PLONE, PRODUCTION, QUORUM_LOSS, read_blocks
+from tests.campaigns.systemd.manual import MOVING, OPERATIONS, PLONE, PRODUCTION, QUORUM_LOSS
 from tests.campaigns.systemd.site import Site
+from tests.support.manual import read_blocks
 
 UPKEEP_JOBS = ("backup", "pack", "prune", "verify", "backup-try")
 

@@ -22,8 +22,7 @@ from typer.testing import CliRunner
 from werkzeug.test import Client
 
 from tests.support.commands import COMMAND, ForkedCluster, ForkedProcess
-
-MANUAL = Path(__file__).parents[3] / "docs" / "guide" / "moving-plone.md"
+from tests.support.manual import read_page
 
 
 def run(*args: str, status: int = 0, reply: str | None = None) -> str:
@@ -169,7 +168,7 @@ def test_the_manual_moves_a_site_with_a_mounted_catalog_and_back(
     for name, options in storages.items():
         with closing(ZODB.DB(f"{name}.fs", **options)) as db, db.transaction() as connection:
             connection.root()["note"] = name
-    recipe = MANUAL.read_text().split("\n## Sites with mounted databases\n")[1].split("\n## ")[0]
+    recipe = read_page("guide/moving-plone.md", "Sites with mounted databases")
     text = re.sub(r"node-1:7441[\w:,-]*", addresses, recipe).replace("$INSTANCE", str(tmp_path))
     there, back = (re.findall(r"^ *raftstorage (.*)", part, re.MULTILINE) for part in text.split("## Go back"))
     for command in there:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import subprocess
 from collections.abc import Callable, Iterator
 from datetime import UTC, datetime
@@ -16,17 +15,12 @@ from ZODB.blob import Blob
 
 from tests.campaigns.systemd import procedures
 from tests.campaigns.systemd.local import SFTP_SERVER, LocalMachines, ZodbSite
-from tests.campaigns.systemd.manual import OPERATIONS, PRODUCTION, read_blocks
+from tests.campaigns.systemd.manual import OPERATIONS, PRODUCTION
 from tests.support.commands import install_forking_command
+from tests.support.manual import read_blocks
 
 if TYPE_CHECKING:
     from raftstorage.ops.local import LocalCluster
-
-DOCS = Path(__file__).parents[3] / "docs" / "operations"
-
-
-def blocks(page: str, language: str) -> list[str]:
-    return re.findall(rf"```{language}\n(.*?)```", (DOCS / page).read_text(), re.DOTALL)
 
 
 @pytest.fixture(autouse=True)
@@ -111,8 +105,8 @@ def test_restore_to_a_point_in_time(
     def reports(**values: int) -> PersistentMapping:
         return PersistentMapping({"2026": PersistentMapping(values)})
 
-    copy, read_backup = blocks("restore.md", "python")
-    without_plone = [block for block in blocks("restore.md", "sh") if not block.startswith("zconsole")]
+    copy, read_backup = read_blocks("operations/restore.md", language="python")
+    without_plone = [block for block in read_blocks("operations/restore.md") if not block.startswith("zconsole")]
     in_place, everything, folder, out_of_backup, whole_database, *_ = without_plone
     good = change(b"one", reports=reports(a=1), other=1)
     change(b"two", reports=reports(), other=2)

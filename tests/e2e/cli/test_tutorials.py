@@ -14,6 +14,8 @@ from typing import NamedTuple
 import pytest
 from raftstorage.ops.local import free_ports
 
+from tests.support.manual import find_blocks
+
 ROOT = Path(__file__).parents[3]
 TUTORIALS = ROOT / "docs" / "getting-started"
 ENVIRONMENT = os.environ | {
@@ -39,12 +41,12 @@ class Step(NamedTuple):
 def save_scripts(page: str, directory: Path) -> None:
     """Save each Python example under the name that the page gives it."""
     names = re.findall(r"Save this as `(.+?)`", page)
-    for name, code in zip(names, re.findall(r"```python\n(.*?)```", page, re.DOTALL), strict=True):
+    for name, code in zip(names, find_blocks(page, "python"), strict=True):
         (directory / name).write_text(code)
 
 
 def parse_steps(page: str) -> list[Step]:
-    sessions = "".join(re.findall(r"```console\n(.*?)```", page, re.DOTALL))
+    sessions = "".join(find_blocks(page, "console"))
     return [Step(*step.split("\n", 1)) for step in re.split(r"^\$ ", sessions, flags=re.MULTILINE)[1:]]
 
 
@@ -107,7 +109,7 @@ def test_cluster_tutorial(disk_directory: Path) -> None:
 
 @pytest.mark.parametrize(("page", "output"), [("README.md", "hello\n"), ("docs/index.md", "")])
 def test_front_page_examples(page, output, cluster, tmp_path):
-    source = "\n".join(re.findall(r"```python\n(.*?)```", (ROOT / page).read_text(), re.DOTALL))
+    source = "\n".join(find_blocks((ROOT / page).read_text(), "python"))
     source, count = re.subn(r"127\.0\.0\.1:7441[\d.:,]*", cluster.addresses, source)
     assert count
     done = subprocess.run(

@@ -10,7 +10,8 @@ from pathlib import Path
 from raftstorage.ops.local import free_ports
 
 from tests.support.commands import ForkedCluster
-from tests.support.downloads import ROOT, download_tool
+from tests.support.downloads import download_tool
+from tests.support.manual import read_blocks
 
 FRAME = """
 daemon off;
@@ -36,7 +37,7 @@ class Nginx:
 
     def __init__(self, home: Path, before: Mapping[int, Sequence[str]], more: str = "") -> None:
         home.mkdir()
-        (server,) = re.findall(r"```nginx\n(.+?)```", (ROOT / "docs/operations/systemd.md").read_text(), re.DOTALL)
+        (server,) = read_blocks("operations/systemd.md", language="nginx")
         servers = []
         for port, nodes in before.items():
             servers.append(f"upstream nodes-{port} {{ {' '.join(f'server {node};' for node in nodes)} }}")

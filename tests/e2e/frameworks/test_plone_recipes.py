@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import configparser
-import re
 import runpy
 import subprocess
 import time
@@ -22,7 +21,8 @@ from ZODB.utils import z64
 from Zope2.Startup.options import ZopeWSGIOptions
 
 from tests.campaigns.plone.image import ENTRY_POINT
-from tests.campaigns.systemd.manual import PLONE, read_blocks
+from tests.campaigns.systemd.manual import PLONE
+from tests.support.manual import read_blocks
 
 ROOT = Path(__file__).parents[3]
 FILTER = "egg:raftstorage#reservations"
@@ -288,7 +288,7 @@ def test_an_upgrade_leaves_only_the_new_wheel(tmp_path: Path) -> None:
 
 
 def test_the_buildout_recipe_replaces_the_storage_and_has_the_filter(tmp_path: Path) -> None:
-    (printed,) = re.findall(r"\[buildout\].*?(?=```)", (ROOT / "docs/guide/plone.md").read_text(), re.DOTALL)
+    (printed,) = [each for each in read_blocks(PLONE, language="ini") if "[buildout]" in each]
     buildout = configparser.RawConfigParser()
     buildout.read_string(printed.replace("${buildout:directory}", str(tmp_path)))
     generate(tmp_path, buildout["instance"]["storage-wrapper"] % STORAGES["blobstorage"])  # as the recipe does

@@ -26,7 +26,8 @@ from tests.bench.harness import run
 from tests.campaigns.plone.editors import Editors
 from tests.campaigns.plone.image import ENTRY_POINT
 from tests.campaigns.plone.site import DEFAULT_RETRIES, ROOT, Site
-from tests.campaigns.systemd.manual import PLONE, read_blocks
+from tests.campaigns.systemd.manual import PLONE
+from tests.support.manual import read_blocks
 from tests.unit.ops.backups.real_stores import seaweedfs
 
 FROM_HISTORY, FROM_BACKUP = read_blocks("operations/restore.md", "Recover a deleted Plone page or folder")

@@ -2,19 +2,17 @@
 
 from __future__ import annotations
 
-import re
-from pathlib import Path
 from typing import Any
 
 import pytest
 
-pytestmark = pytest.mark.integration
+from tests.support.manual import read_blocks
 
-MANUAL = Path(__file__).parents[4] / "docs" / "guide"
+pytestmark = pytest.mark.integration
 
 
 def examples(page: str) -> list[str]:
-    return re.findall(r"```python\n(.*?)```", (MANUAL / page).read_text(), re.DOTALL)
+    return read_blocks(f"guide/{page}", language="python")
 
 
 def test_the_examples_work(tmp_path, monkeypatch, capsys, import_from):

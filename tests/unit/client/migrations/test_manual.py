@@ -9,10 +9,11 @@ from pathlib import Path
 import pytest
 
 from tests.support.commands import run_python
+from tests.support.manual import read_blocks
 
 pytestmark = pytest.mark.integration
 
-PAGE = Path(__file__).parents[4] / "docs" / "guide" / "migrations.md"
+PAGE = "guide/migrations.md"
 CAR = "from persistent import Persistent\n\nclass Car(Persistent):\n    price = 1.5\n"
 FILL = """
 from old import garage, parts
@@ -40,9 +41,8 @@ def test_the_examples_work(tmp_path: Path) -> None:
         assert done.returncode == 0, done.stderr
         return done.stdout
 
-    text = PAGE.read_text()
-    steps, renamed, from_python = re.findall(r"```python\n(.*?)```", text, re.DOTALL)
-    (commands,) = re.findall(r"```sh\n(.*?)```", text, re.DOTALL)
+    steps, renamed, from_python = read_blocks(PAGE, language="python")
+    (commands,) = read_blocks(PAGE)
     (tmp_path / "old").mkdir()
     (tmp_path / "old" / "garage.py").write_text(CAR)
     parts = "from persistent import Persistent\n\nclass Wheel(Persistent):\n    size = 14\n"

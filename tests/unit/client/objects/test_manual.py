@@ -15,18 +15,22 @@ import pytest
 import raftstorage.client
 from persistent.mapping import PersistentMapping
 
+from tests.support.manual import read_blocks, read_page
+
 pytestmark = pytest.mark.integration
 
-MANUAL = Path(__file__).parents[4] / "docs" / "guide" / "objects.md"
 #: File names for the examples in docs/guide/testing.md, in order.
 TESTS = ("library.py", "test_library.py", "test_flask.py", "test_fastapi.py", "conftest.py")
 
 
+def read_examples(page: str) -> list[str]:
+    return read_blocks(f"guide/{page}", language="python")
+
+
 def test_the_shell_finds_what_the_first_example_has_stored(tmp_path: Path) -> None:
-    text = MANUAL.read_text()
-    module, example = re.findall(r"```python\n(.*?)```", text, re.DOTALL)[:2]
+    module, example = read_examples("objects.md")[:2]
     (tmp_path / "cars.py").write_text(module)
-    (command,) = re.findall(r"^raftstorage (shell .* -c .*)$", text, re.MULTILINE)
+    (command,) = re.findall(r"^raftstorage (shell .* -c .*)$", read_page("guide/objects.md"), re.MULTILINE)
     shell = [str(Path(sys.executable).with_name("raftstorage")), *shlex.split(command)]
     print_name = [*shell[:-1], 'print(root["beetle"].name)']
     for each, printed in (
@@ -40,8 +44,7 @@ def test_the_shell_finds_what_the_first_example_has_stored(tmp_path: Path) -> No
 
 
 def test_the_tests_of_the_manual_pass(tmp_path: Path) -> None:
-    text = MANUAL.with_name("testing.md").read_text()
-    for name, example in zip(TESTS, re.findall(r"```python\n(.*?)```", text, re.DOTALL), strict=True):
+    for name, example in zip(TESTS, read_examples("testing.md"), strict=True):
         if name != "test_fastapi.py" or find_spec("fastapi") is not None:
             (tmp_path / name).write_text(example)
     for extra_env in ({}, {"ON_A_CLUSTER": "1"}):
@@ -53,10 +56,6 @@ def test_the_tests_of_the_manual_pass(tmp_path: Path) -> None:
             env=os.environ | extra_env,
         )
         assert done.returncode == 0 and re.search(r"[23] passed", done.stdout), done.stdout
-
-
-def read_examples(page: str) -> list[str]:
-    return re.findall(r"```python\n(.*?)```", MANUAL.with_name(page).read_text(), re.DOTALL)
 
 
 def test_the_retry_and_history_examples_work(capsys: pytest.CaptureFixture[str]) -> None:

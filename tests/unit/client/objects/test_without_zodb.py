@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import re
 import subprocess
 import sys
 from pathlib import Path
@@ -12,9 +11,11 @@ import ZODB
 from raftstorage.client import ClientStorage
 from ZODB.broken import Broken
 
+from tests.support.manual import read_blocks
+
 pytestmark = pytest.mark.integration
 
-MANUAL = Path(__file__).parents[4] / "docs" / "guide" / "objects.md"
+
 #: Modules that the test makes unavailable: everything that `raftstorage[zodb]` installs, and BTrees.
 ABSENT = ("ZODB", "ZEO", "BTrees", "ZConfig", "zc", "zodbpickle", "zodburi", "relstorage")
 
@@ -104,7 +105,7 @@ db.close()
 
 def test_works_without_zodb_and_zodb_reads_the_result(db_address: str, tmp_path: Path) -> None:
     script = tmp_path / "script.py"
-    module, example = re.findall(r"```python\n(.*?)```", MANUAL.read_text(), re.DOTALL)[:2]
+    module, example = read_blocks("guide/objects.md", language="python")[:2]
     (tmp_path / "cars.py").write_text(module)
     script.write_text(SCRIPT.replace("# the manual's example\n", example))
     done = subprocess.run(
