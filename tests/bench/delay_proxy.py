@@ -1,4 +1,7 @@
-"""The proxy process of `delay.py`: `delay_proxy.py ADDRESS TARGET SECONDS`. It exits when its input is closed."""
+"""The proxy process of `delay.py`: `delay_proxy.py ADDRESS TARGET SECONDS`. It exits when its input is closed.
+
+Unlike `tests.support.proxy`, it serves Unix sockets, and keeps delays below the millisecond of asyncio's timers.
+"""
 
 from __future__ import annotations
 

@@ -28,10 +28,10 @@ from ZODB.utils import z64
 
 from tests.campaigns.nemesis.clients import Workload
 from tests.support.commits import commit
-from tests.support.delayed_dns import DelayedDns
 from tests.support.helm.charts import Manifests, parse, pinned_helm, template
 from tests.support.helm.pods import Pods, values
 from tests.support.membership import SECONDS, eventually
+from tests.support.proxy import ThreadedProxy
 
 PODS = 3
 #: Choices for the number of lost volumes. Losing two of three is rare, because it destroys the release.
@@ -46,7 +46,9 @@ TICKS = {"node.tickMs": 30}
 class Release:
     """A release bootstrapped with one or three pods. Its clients run until `stack` is closed."""
 
-    def __init__(self, helm: str, pods: Pods, names: DelayedDns, rng: random.Random, stack: ExitStack) -> None:
+    def __init__(
+        self, helm: str, pods: Pods, names: list[ThreadedProxy], rng: random.Random, stack: ExitStack
+    ) -> None:
         self._pods, self._names, self._rng = pods, names, rng
         founders = rng.choice((1, PODS))
         self.manifests = self._rendered(helm, replicaCount=PODS, foundingReplicaCount=founders)
@@ -62,11 +64,11 @@ class Release:
         """Start the pods one at a time. Some of their names resolve only after all have started."""
         for ordinal in ordinals:
             if self._rng.random() < 0.5:
-                self._names.forget(ordinal)
+                self._names[ordinal].new_connections = "refuse"
             self._pods.start(manifests, ordinal)
             time.sleep(self._rng.choice((0.0, 0.0, 0.3, 1.0)))
         for ordinal in self._rng.sample(list(ordinals), len(ordinals)):
-            self._names.learn(ordinal)
+            self._names[ordinal].new_connections = "forward"
             time.sleep(self._rng.choice((0.0, 0.2)))
 
     def _all_vote(self) -> None:
@@ -130,8 +132,10 @@ def run(helm: str, runs: int, seed: int, directory: Path) -> Counter[int]:
         home = directory / str(number)
         home.mkdir()
         pods = Pods(home)
-        with DelayedDns(pods.ports) as names:
-            pods.names = names.ports
+        with ExitStack() as proxies:
+            # A proxy is the mock of a pod's DNS name. It refuses connections while the name does not resolve.
+            names = [proxies.enter_context(closing(ThreadedProxy(f"127.0.0.1:{port}"))) for port in pods.ports]
+            pods.names = [name.port for name in names]
             try:
                 with ExitStack() as stack:
                     release = Release(helm, pods, names, rng, stack)

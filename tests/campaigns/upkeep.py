@@ -30,12 +30,12 @@ from raftstorage.client.backup.locations import open_store
 from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.ops.backups.backup_set import BackupSet
 from raftstorage.ops.backups.restore import restore_into
-from raftstorage.ops.local import LocalCluster, free_ports
+from raftstorage.ops.local import LocalCluster
 from raftstorage.proto.stores.interface import BACKUP_KEY_VARIABLE
 from transaction.interfaces import TransientError
 
 from tests.campaigns.tier.setting import COMMAND, content, setting
-from tests.support.wan_link import WanLink
+from tests.support.proxy import LARGE_BUFFER_BYTES, ThreadedProxy
 from tests.unit.node.upkeep.helpers import upkeep
 
 MAX_RESUME_SECONDS, MIN_RATE_SHARE = 30, 0.8
@@ -152,10 +152,9 @@ def read_value(value):
 
 
 def check_kills(work, arguments):
-    (port,) = free_ports(1)
-    link = work.enter_context(closing(WanLink(port, int(os.environ["AWS_ENDPOINT_URL"].rpartition(":")[2]))))
-    link.is_far = True
-    os.environ["AWS_ENDPOINT_URL"] = f"http://127.0.0.1:{port}"
+    store = os.environ["AWS_ENDPOINT_URL"].removeprefix("http://")
+    link = work.enter_context(closing(ThreadedProxy(store, buffer_bytes=LARGE_BUFFER_BYTES)))
+    os.environ["AWS_ENDPOINT_URL"] = f"http://{link.address}"
     soon = time.strftime("%H:%M", time.gmtime(time.time() + 80))  # the heavy jobs meet the faults too
     site = Site(work, "kills", pack_days="5s", backup_keep="7d", upkeep_time=soon)
     recoveries = []

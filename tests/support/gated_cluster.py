@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import asyncio
 import itertools
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager, suppress
+from contextlib import closing, contextmanager
 from contextvars import ContextVar
 from pathlib import Path
 from typing import Any
@@ -15,78 +14,43 @@ from raftstorage.ops.local import free_ports
 from raftstorage.proto.transport import dialing
 
 from tests.support.in_process import Nodes
+from tests.support.proxy import LARGE_BUFFER_BYTES, Proxy
 
 #: The NAT table of the network that the current task is in: the real port behind each advertised port.
 _NAT: ContextVar[dict[int, int] | None] = ContextVar("nat", default=None)
 
 
-class Gate:
-    """A TCP proxy on loopback. `choose_port` returns the target of each new connection.
-
-    `mode` is "open", "refused" (connections are closed), "silent" (all data is lost), "mtu" (a connection loses
-    everything from its first large piece of data on, in that direction), or "slow" (data is acknowledged at once,
-    and passed on at SLOW_BYTES_PER_SECOND). With "one way", only the node's data is lost.
-    """
-
-    MAX_PIECE_BYTES = 4000
-    SLOW_BYTES_PER_SECOND = 200_000
+class Gate(Proxy):
+    """A proxy with named faults. `choose_port` returns the loopback port for each new connection."""
 
     def __init__(self, port: int, choose_port: Callable[[], int]) -> None:
-        self.address = f"127.0.0.1:{port}"
-        self.mode = "open"
-        self._port = port
         self.choose_port = choose_port
-        self._generation = 0
-        self._tasks: set[asyncio.Task[Any]] = set()
-
-    async def start(self) -> None:
-        self._server = await asyncio.start_server(self._serve, "127.0.0.1", self._port, limit=8 << 20)
-
-    async def stop(self) -> None:
-        self._server.close()
-        await self.set_mode("refused")
+        super().__init__(
+            lambda: f"127.0.0.1:{self.choose_port()}",
+            port,
+            stall_mode="discard",
+            burst_seconds=1.0,
+            buffer_bytes=LARGE_BUFFER_BYTES,
+        )
 
     async def set_mode(self, mode: str) -> None:
-        """Set the mode. "forget" loses the data of the existing connections only."""
-        self.mode = "open" if mode == "forget" else mode
-        self._generation += mode in ("forget", "silent")
-        if mode == "refused":
-            for task in self._tasks:
-                task.cancel()
-            await asyncio.gather(*self._tasks, return_exceptions=True)
+        """Replace the current fault. A connection that has lost data never recovers.
 
-    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self._tasks.add(task := asyncio.current_task())
-        generation = -1 if self.mode == "silent" else self._generation
-        with closing(writer), suppress(OSError, asyncio.CancelledError):
-            if self.mode != "refused":
-                far_reader, far_writer = await asyncio.open_connection("127.0.0.1", self.choose_port())
-                with closing(far_writer):
-                    await asyncio.gather(
-                        self._copy(reader, far_writer, generation),
-                        self._copy(far_reader, writer, generation, is_from_node=True),
-                    )
-        self._tasks.discard(task)
-
-    async def _copy(
-        self,
-        source: asyncio.StreamReader,
-        target: asyncio.StreamWriter,
-        generation: int,
-        is_from_node: bool = False,
-    ) -> None:
-        while data := await source.read(1 << 16):
-            if self.mode == "one way" and is_from_node:
-                generation = -1
-            if self.mode == "mtu" and len(data) > self.MAX_PIECE_BYTES:
-                generation = -1
-            if self.mode == "slow":
-                await asyncio.sleep(len(data) / self.SLOW_BYTES_PER_SECOND)
-            if generation == self._generation:
-                target.write(data)
-                await target.drain()
-        if generation == self._generation:
-            target.close()
+        - "open": no fault.
+        - "refused": connections are closed.
+        - "silent": all data is lost.
+        - "forget": the data of the existing connections is lost.
+        - "one way": the node's data is lost.
+        - "mtu": a connection loses everything from its first large piece of data on, in that direction.
+        - "slow": data is acknowledged immediately, and passed on slowly.
+        """
+        self.new_connections = {"refused": "refuse", "silent": "stall"}.get(mode, "forward")
+        self.max_packet_bytes = {"mtu": {"up": 4000, "down": 4000}, "one way": {"down": 0}}.get(mode, {})
+        self.bytes_per_second = 200_000 if mode == "slow" else 0
+        if mode in ("silent", "forget"):
+            self.stall()
+        elif mode == "refused":
+            await self.disconnect()
 
 
 class GatedNodes(Nodes):

@@ -1,7 +1,7 @@
-"""A TCP proxy that can stall: `python -m tests.campaigns.hosts.proxy PORT=TARGET[,TARGET...]...`.
+"""Runs TCP proxies on one host of the lab: `python -m tests.campaigns.hosts.proxy PORT=TARGET...`.
 
-Connections to a port go to its targets in turn. After SIGUSR1, the existing connections still acknowledge what
-they receive, but forward nothing. New connections work.
+After SIGUSR1, the existing connections still acknowledge what they receive, but forward nothing. New connections
+work.
 """
 
 from __future__ import annotations
@@ -9,42 +9,19 @@ from __future__ import annotations
 import asyncio
 import signal
 import sys
-from contextlib import closing, suppress
-from functools import partial
-from itertools import cycle
 
-stalls = 0
-
-
-async def forward(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, opened_after: int) -> None:
-    with suppress(OSError):
-        while data := await reader.read(1 << 16):
-            if opened_after == stalls:
-                writer.write(data)
-                await writer.drain()
-    if opened_after == stalls:
-        writer.close()
-
-
-async def serve(targets, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-    with closing(writer), suppress(OSError):
-        target_reader, target_writer = await asyncio.open_connection(*next(targets).split(":"))
-        with closing(target_writer):
-            await asyncio.gather(forward(reader, target_writer, stalls), forward(target_reader, writer, stalls))
-
-
-def stall() -> None:
-    global stalls
-    stalls += 1
+from tests.support.proxy import Proxy
 
 
 async def main() -> None:
-    asyncio.get_running_loop().add_signal_handler(signal.SIGUSR1, stall)
-    servers = []
-    for port, targets in (each.split("=") for each in sys.argv[1:]):
-        handler = partial(serve, cycle(targets.split(",")))
-        servers.append(await asyncio.start_server(handler, "0.0.0.0", int(port)))  # noqa: S104 - a test host
-    await asyncio.gather(*(each.serve_forever() for each in servers))
+    proxies = [
+        Proxy(target, int(port), "0.0.0.0", stall_mode="black hole")  # noqa: S104 - a test host
+        for port, target in (each.split("=") for each in sys.argv[1:])
+    ]
+    asyncio.get_running_loop().add_signal_handler(signal.SIGUSR1, lambda: [each.stall() for each in proxies])
+    for proxy in proxies:
+        await proxy.start()
+    await asyncio.Event().wait()
 
 
 if __name__ == "__main__":

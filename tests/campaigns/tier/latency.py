@@ -15,12 +15,11 @@ from urllib.parse import urlsplit
 
 import ZODB
 from raftstorage.client import ClientStorage, StorageBusy
-from raftstorage.ops.local import free_ports
 from ZODB.blob import Blob
 
 from tests.bench.harness import cpu_seconds
 from tests.campaigns.tier.setting import MB, Setting, content, setting
-from tests.support.wan_link import WanLink
+from tests.support.proxy import LARGE_BUFFER_BYTES, ThreadedProxy
 
 BLOB_BYTES, WAITING_DOWNLOADS = 32 * MB, 32
 MIN_MEGABYTES_PER_SECOND, MAX_SLOWDOWN, MAX_EXTRA_MEMORY_BYTES = 40, 1.2, 160 * MB
@@ -39,10 +38,12 @@ def latency(
 ) -> None:
     """Measure downloads with added latency, and commits and loads while the store hangs."""
     with setting(directory) as s:
-        (port,), direct = free_ports(1), os.environ["AWS_ENDPOINT_URL"]
-        link = s.enter_context(closing(WanLink(port, urlsplit(direct).port or 0, milliseconds / 2000)))
-        link.is_far = True
-        os.environ["AWS_ENDPOINT_URL"] = f"http://127.0.0.1:{port}"
+        direct = os.environ["AWS_ENDPOINT_URL"]
+        link = ThreadedProxy(
+            urlsplit(direct).netloc, delay_seconds=milliseconds / 2000, buffer_bytes=LARGE_BUFFER_BYTES
+        )
+        s.callback(link.close)
+        os.environ["AWS_ENDPOINT_URL"] = f"http://{link.address}"
         cluster = s.start_cluster()
         os.environ["AWS_ENDPOINT_URL"] = direct
         count = max(1, megabytes * MB // BLOB_BYTES)
@@ -67,7 +68,7 @@ def latency(
             readers = _start_readers(s, count, min(15.0, hang_seconds))
             print(f"       measuring commits and loads for {2 * hang_seconds:g} s", flush=True)
             usual = _measure(db, hang_seconds / 2)
-            with link.stalled():
+            with link.paused():
                 readers.send("start")
                 during = _measure(db, hang_seconds)
                 after = [cluster.status(i, 30) for i in range(3)]

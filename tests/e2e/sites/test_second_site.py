@@ -28,11 +28,11 @@ from ZODB.POSException import POSKeyError, ReadConflictError, ReadOnlyError, Und
 
 from tests.campaigns.upgrades.processes import MixedCluster
 from tests.e2e.sites.helpers import BackgroundWorker, TwoSiteWriter, following, promote
+from tests.e2e.sites.remote_cluster import RemoteCluster
 from tests.support.command_helpers import read_until
 from tests.support.commands import COMMAND, ForkedProcess, run_command
 from tests.support.node_process import admin_status
 from tests.support.released import Release, software
-from tests.support.wan_link import RemoteCluster
 
 if TYPE_CHECKING:
     from raftstorage.ops.local import LocalCluster
@@ -169,10 +169,10 @@ def test_replication_resumes_after_a_wan_outage(
     assert isinstance(site, RemoteCluster)
     with Editor(site.addresses, tmp_path / "blobs") as editor:
         wait_for(lambda: editor.commits > 10, "some commits")
-        site.line.is_far = True
+        site.link.spare_existing_connections()
         with following(site, secondary, errors):
             wait_for(lambda: secondary.status(0).followed.complete > 0, "the first complete pass")
-            site.line.cut()
+            site.link.cut()
             last, before = secondary.status(0).last_tid, editor.commits
             wait_for(lambda: editor.commits > before + 50, "commits during the outage")
             complete = secondary.status(0).followed.complete
@@ -182,7 +182,7 @@ def test_replication_resumes_after_a_wan_outage(
             )
             assert secondary.status(0).followed.complete == complete
             editor.pause = 0.02
-            site.line.reconnect()
+            site.link.reconnect()
             wait_for(lambda: secondary.status(0).last_tid > last, "replication to resume")
             editor.__exit__()
             wait_until_equal(site, secondary, wait_for)

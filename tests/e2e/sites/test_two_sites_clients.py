@@ -27,8 +27,8 @@ from ZODB.Connection import TransactionMetaData
 from ZODB.POSException import ReadConflictError, ReadOnlyError
 from ZODB.utils import z64
 
+from tests.e2e.sites.remote_cluster import RemoteCluster
 from tests.support.commits import commit
-from tests.support.wan_link import RemoteCluster
 
 if TYPE_CHECKING:
     from raftstorage.ops.local import LocalCluster
@@ -40,7 +40,7 @@ class Sites:
     def __init__(self, first: RemoteCluster, second: LocalCluster, close: ExitStack) -> None:
         self.first, self.second, self._close = first, second, close
         self.first_cluster, self.second_cluster = (self._opened(each.addresses) for each in (first, second))
-        first.line.is_far = True
+        first.link.spare_existing_connections()
         self._follower = Replicator(self.first_cluster, self.second_cluster, first.addresses)
         self._follower.begin()
 
@@ -123,7 +123,7 @@ def test_client_does_not_switch_because_the_primary_is_unreachable(sites: Sites)
     serial = commit(storage, {z64: (z64, b"1")})
     sites.replicate()
     storage.cluster.wait_timeout = 1.0  # set only now, because the first commit must not time out
-    sites.first.line.cut()
+    sites.first.link.cut()
     with pytest.raises(ClientDisconnected):
         commit(storage, {z64: (serial, b"2")})
     with pytest.raises(ClientDisconnected, match=f"{sites.second.addresses}, was not promoted"):

@@ -20,64 +20,17 @@ from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.transport import dialing
 from ZODB.utils import maxtid
 
-
-class Proxy:
-    """A TCP proxy to `port` on loopback. `forget` makes its existing connections drop all data; new ones still
-    work.
-    """
-
-    def __init__(self, port: int) -> None:
-        self.accepted = 0
-        self.port = 0
-        self._target_port = port
-        self._alive = asyncio.Event()
-        self._alive.set()
-        self._server: Any = None
-        self._tasks: set[asyncio.Task[None]] = set()
-
-    async def start(self) -> None:
-        self._server = await asyncio.start_server(self._accept, "127.0.0.1", 0)
-        self.port = self._server.sockets[0].getsockname()[1]
-
-    async def stop(self) -> None:
-        self._server.close()
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
-
-    def forget(self) -> None:
-        self._alive.clear()
-        self._alive = asyncio.Event()
-        self._alive.set()
-
-    async def _accept(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        self.accepted += 1
-        alive = self._alive
-        upstream_reader, upstream_writer = await asyncio.open_connection("127.0.0.1", self._target_port)
-        for source, target in ((reader, upstream_writer), (upstream_reader, writer)):
-            task = asyncio.create_task(self._forward(source, target, alive))
-            self._tasks.add(task)
-            task.add_done_callback(self._tasks.discard)
-
-    async def _forward(
-        self, source: asyncio.StreamReader, target: asyncio.StreamWriter, alive: asyncio.Event
-    ) -> None:
-        try:
-            while data := await source.read(1 << 16):
-                await alive.wait()
-                target.write(data)
-        finally:
-            target.close()
+from tests.support.proxy import Proxy
 
 
 @pytest.fixture
 def proxy(mock_cluster: Any) -> Iterator[Proxy]:
     """A proxy in front of the only node. Clients do not learn the node's real address."""
     node = mock_cluster.nodes[1]
-    found = Proxy(int(node.address.rpartition(":")[2]))
+    found = Proxy(node.address)
     mock_cluster.call_loop([found.start()])
     for each in mock_cluster.nodes.values():
-        each.address = f"127.0.0.1:{found.port}"
+        each.address = found.address
     yield found
     mock_cluster.call_loop([found.stop()])
 
@@ -97,9 +50,9 @@ def test_all_storages_of_a_process_leave_a_dead_connection(
     """The storages reconnect immediately, because the node responds on a new connection."""
     monkeypatch.setattr(dialing, "ATTEMPT_DELAY_SECONDS", 60.0)  # a slow handshake must not add a connection
     mock_cluster.commit_elsewhere(bytes(8))
-    storages = [ClientStorage(f"127.0.0.1:{proxy.port}", wait_timeout=30.0, cache_size=0) for _ in range(2)]
-    assert proxy.accepted == 2, "each storage must have its own connection"
-    run_in_loop(proxy.forget)
+    storages = [ClientStorage(proxy.address, wait_timeout=30.0, cache_size=0) for _ in range(2)]
+    assert proxy.connections == 2, "each storage must have its own connection"
+    run_in_loop(proxy.stall)
     for storage in storages:
         assert storage.load(bytes(8))[0] == b"elsewhere"
     for storage in storages:

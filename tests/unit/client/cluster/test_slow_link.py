@@ -4,9 +4,7 @@ from __future__ import annotations
 
 from contextlib import ExitStack, closing
 
-from raftstorage.ops.local import free_ports
-
-from tests.support.wan_link import WanLink
+from tests.support.proxy import LARGE_BUFFER_BYTES, ThreadedProxy
 from tests.unit.conftest import tid_of
 
 BYTES_PER_SECOND = 500_000
@@ -18,10 +16,14 @@ def test_a_large_record_crosses_a_slow_link_once(mock_cluster, open_storage, wai
     oid = tid_of(1)
     tid = mock_cluster.commit_elsewhere(oid, data=RECORD)
     with ExitStack() as stack:
-        for node, port in zip(mock_cluster.nodes.values(), free_ports(len(mock_cluster.nodes)), strict=True):
-            link = WanLink(port, int(node.address.rpartition(":")[2]), rate=BYTES_PER_SECOND)
-            stack.enter_context(closing(link)).is_far = True
-            node.address = f"127.0.0.1:{port}"
+        for node in mock_cluster.nodes.values():
+            link = ThreadedProxy(
+                node.address,
+                bytes_per_second=BYTES_PER_SECOND,
+                burst_seconds=0.033,
+                buffer_bytes=LARGE_BUFFER_BYTES,
+            )
+            node.address = stack.enter_context(closing(link)).address
         storage = stack.enter_context(closing(open_storage(mock_cluster.addresses, cache_size=0)))
         table = storage.cluster.context.table
         wait_for(lambda: len(table.connected()) == len(mock_cluster.nodes), "all replicas to be connected")

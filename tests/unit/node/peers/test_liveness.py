@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from raftstorage.node.peers import liveness
+from raftstorage.node.peers import handshake, liveness, snapshots, stream
 from raftstorage.node.peers.clock import ClusterClock
 from raftstorage.node.peers.liveness import LivenessMonitor
 from raftstorage.node.peers.snapshots import GrpcSnapshotSource
@@ -21,7 +21,7 @@ from raftstorage.node.snapshots.sender import ServeOptions
 
 from tests.simulation.world import World
 from tests.support.polling import until
-from tests.unit.node.peers.faulty_path import FaultyPath, faulty_path, shorten_deadlines
+from tests.support.proxy import DIRECTIONS, Proxy
 from tests.unit.node.peers.peer_nodes import Nodes, PeerNode, message, run
 from tests.unit.node.snapshots import rpc
 
@@ -71,16 +71,26 @@ def test_when_a_connection_is_dead(
     assert not died if dead_by is None else dead_by - 1.5 <= died[0] <= dead_by
 
 
+def shorten_deadlines(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Divide the intervals of keepalives and of their checks by ten."""
+    for module in (handshake, snapshots, stream):
+        monkeypatch.setattr(module, "KEEPALIVE_SECONDS", liveness.KEEPALIVE_SECONDS / 10)
+    for name in ("OVERDUE_SECONDS", "GRACE_SECONDS", "CHECK_INTERVAL_SECONDS"):
+        monkeypatch.setattr(liveness, name, getattr(liveness, name) / 10)
+    for name in ("STATUS_INTERVAL_SECONDS", "TIME_INTERVAL_SECONDS"):
+        monkeypatch.setattr(stream, name, getattr(stream, name) / 10)
+
+
 @asynccontextmanager
 async def linked(
     monkeypatch: pytest.MonkeyPatch, **options: Any
-) -> AsyncIterator[tuple[PeerNode, PeerNode, FaultyPath]]:
+) -> AsyncIterator[tuple[PeerNode, PeerNode, Proxy]]:
     """Yield two nodes, and the path through which node 1 dials node 2. Node 2's clock is an hour ahead."""
     shorten_deadlines(monkeypatch)
     one = PeerNode(1, clock=ClusterClock(1, lambda: {1, 2}), **options)
     two = PeerNode(2, clock=ClusterClock(2, lambda: {1, 2}, lambda: time.time() + 3600))
-    async with faulty_path(two.address) as path, faulty_path(one.address) as back, Nodes(0) as nodes:
-        back.max_packet_bytes = 0  # only node 1 can dial
+    async with Proxy(two.address) as path, Proxy(one.address) as back, Nodes(0) as nodes:
+        back.max_packet_bytes = dict.fromkeys(DIRECTIONS, 0)  # only node 1 can dial
         for node in (two, one):
             await nodes.start(node, {1: back.address, 2: path.address})
         await one.reaches(two, 1)
@@ -124,7 +134,7 @@ def test_slow_transfers_and_stalls_of_the_process_are_not_silence(monkeypatch: p
 def test_bytes_of_an_incomplete_message_are_reported_only_while_they_arrive() -> None:
     async def work() -> None:
         one, two = PeerNode(1), PeerNode(2)
-        async with faulty_path(two.address) as path, Nodes(0) as nodes:
+        async with Proxy(two.address) as path, Nodes(0) as nodes:
             for node in (two, one):
                 await nodes.start(node, {1: "", 2: path.address})
             await one.reaches(two, 1)
@@ -145,8 +155,7 @@ def test_a_peer_is_reported_as_gone_only_if_it_refuses_connections(monkeypatch: 
     async def work() -> None:
         gone: list[int] = []
         async with linked(monkeypatch, on_gone=gone.append) as (one, two, path):
-            for task in filter(None, path.tasks):
-                task.cancel()  # resets the connection
+            await path.disconnect(abort=True)
             await until(lambda: len(one.accepted) == 2)
             assert gone == []
             await two.stop()
@@ -163,8 +172,7 @@ def test_a_reset_costs_only_the_handshake_of_the_new_link(monkeypatch: pytest.Mo
     async def work() -> None:
         async with linked(monkeypatch) as (one, _, path):
             before = path.connections
-            for task in filter(None, path.tasks):
-                task.cancel()
+            await path.disconnect(abort=True)
             await until(lambda: len(one.accepted) == 2 and path.connections == before + 2)
             assert sum(number > before for number in path.used) == 1
 
@@ -200,11 +208,11 @@ def test_a_path_that_drops_large_packets_carries_no_link(monkeypatch: pytest.Mon
 
     async def work() -> None:
         async with linked(monkeypatch) as (one, two, path):
-            path.max_packet_bytes = 1400
+            path.max_packet_bytes = dict.fromkeys(DIRECTIONS, 1400)
             await until(lambda: any("did not say hello" in each.text for each in one.transport.problems()))
             assert not one.transport.is_connected(2)
             assert len(one.accepted) == 1
-            path.max_packet_bytes = MIB
+            path.max_packet_bytes = dict.fromkeys(DIRECTIONS, MIB)
             await one.reaches(two, 2)
             assert not one.transport.problems()
 
@@ -247,7 +255,7 @@ def test_snapshot_transfers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fau
         database = rpc.write_files(tmp_path / "db", 1, size)
         async with (
             rpc.serving(tmp_path, database, ServeOptions(chunk_bytes=MIB)) as server,
-            faulty_path(server.address) as path,
+            Proxy(server.address) as path,
             rpc.receiving(tmp_path / "n2", options=options) as fetcher,
         ):
             server.keepalive_seconds = 0.05

@@ -20,6 +20,7 @@ from raftstorage.proto.transport.channels import open_stream
 
 from tests.support.dns import V4, V6, FakeResolver
 from tests.support.polling import until
+from tests.support.proxy import Proxy
 from tests.unit.node.peers.peer_nodes import Nodes, PeerNode, hello, run
 
 EOF: Any = grpc.aio.EOF  # type: ignore[attr-defined]
@@ -342,28 +343,13 @@ def test_a_slow_connection_succeeds_on_the_first_attempt() -> None:
         port = server.listen("127.0.0.1:0")
         await server.start()
 
-        async def carry(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-            try:
-                while data := await reader.read(1 << 16):
-                    await asyncio.sleep(0.2)
-                    writer.write(data)
-            finally:
-                writer.close()
-
-        callers = []
-
-        async def accept(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-            callers.append(writer.get_extra_info("peername"))
-            to_server = await asyncio.open_connection("127.0.0.1", port)
-            await asyncio.gather(carry(reader, to_server[1]), carry(to_server[0], writer))
-
-        slow = await asyncio.start_server(accept, "127.0.0.1", 0)
-        address = "{}:{}".format(*slow.sockets[0].getsockname())
-        async with open_stream(address, "/no/method", bytes) as call:
+        async with (
+            Proxy(f"127.0.0.1:{port}", delay_seconds=0.2) as slow,
+            open_stream(slow.address, "/no/method", bytes) as call,
+        ):
             with pytest.raises(grpc.aio.AioRpcError, match="UNIMPLEMENTED"):
                 await asyncio.wait_for(call.read(), 10)
-            assert call.connection.transport.get_extra_info("sockname") == callers[0]
-        slow.close()
+            assert call.connection.transport.get_extra_info("sockname") == slow.callers[0]
         await server.stop(0)
 
     run(work())
