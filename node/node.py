@@ -191,6 +191,7 @@ class Node:
         await self.disk.poll()
         self._storage = parts.add_storage(self._create_storage, is_copy=restored)
         self._members, self._leadership = parts.members, parts.leadership
+        self._promotion = promotion = LearnerPromotion(driver, directory)
         self._create_server(close)
         self._supervisor = self._create_supervisor()
         peers.handshaker.is_new_copy = self._members.is_new_copy
@@ -212,7 +213,6 @@ class Node:
         await self._server.start()
         self._record_own_info()
         seek = discover_leader(options, identity, driver, self._members, partial(peers.update, dial_now=True))
-        promotion = LearnerPromotion(driver, directory)
         ready = self._server.become_ready(promotion.voting)
         probe = self._tier_reader.probe_forever(partial(has_offloaded_blobs, driver.databases))
         for work in (*parts.background_tasks(), self._recorder.run(), promotion.run(), ready, seek, probe):
@@ -554,9 +554,10 @@ class Node:
         problems = [problem.text for problem in self._peers.problems()] + self._members.problems()
         problems += self._security.problems()
         problems += self._jobs.list_problems()
+        problems += self._supervisor.list_problems()
         tier_problem = self._tier_reader.problem(has_offloaded_blobs(self.driver.databases))
         problems += filter(
-            None, (self.disk.problem(), self._installer.problem(), tier_problem, self._supervisor.problem())
+            None, (self.disk.problem(), self._installer.problem(), tier_problem, self._promotion.problem())
         )
         if (seconds := self._recorder.sync_seconds()) > SLOW_DISK_SECONDS:
             what = f"the disk takes {seconds:.1f} s for a log write"

@@ -25,8 +25,10 @@ from raftstorage.node.datadir.identity import (
     PendingPromotion,
     new_instance,
 )
+from raftstorage.node.diagnostics.problems import format_problem
 from raftstorage.node.process.runtime import connection_limit
 from raftstorage.node.raft.membership import Member, MemberRole
+from raftstorage.node.raft.types import Role
 from raftstorage.node.replica.driver import Driver
 from raftstorage.node.rpc.admin_client import connect_admin
 from raftstorage.node.rpc.tls import SECURITY
@@ -369,6 +371,17 @@ class LearnerPromotion:
         self._logged_error = ""
         #: Set once this node is a voter, or if it does not want to become one.
         self.voting = asyncio.Event()
+
+    def problem(self) -> str:
+        """Return a problem while this node awaits its promotion, or "".
+
+        Operators stop the next node once the cluster is healthy. To the leader, this node is like a read replica.
+        """
+        metadata, driver = self._directory.metadata, self._driver
+        if metadata is None or not metadata.promotion.vote or driver.role is not Role.LEARNER:
+            return ""
+        advice = "wait until it has caught up. Its log says why it is not promoted"
+        return "" if driver.was_removed else format_problem("it has joined, but is not a voter yet", advice)
 
     async def run(self) -> None:
         found = self._directory.metadata

@@ -120,6 +120,18 @@ def restart_delay(exits: int) -> float:
     return min(MAX_RESTART_SECONDS, 1 << min(exits - 1, 8))
 
 
+def list_unscheduled(settings: Settings, state: UpkeepState) -> list[str]:
+    """Return the continuous jobs in `settings` that have no record in `state` for their current store."""
+    recorded = {(job.name, job.location) for job in state.jobs}
+    return [
+        name
+        for name, kind in JOBS.items()
+        if kind.is_continuous
+        and kind.option in settings
+        and (name, settings[kind.location_option]) not in recorded
+    ]
+
+
 def _is_succeeding(job: UpkeepJob, now: float) -> bool:
     """Return whether a continuous job's latest pass was recent and successful."""
     return not job.failures and now - job.last_success <= JOBS[job.name].grace_seconds

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
@@ -18,7 +18,7 @@ from functools import partial
 import grpc.aio
 from raftstorage.node.diagnostics.problems import format_problem
 from raftstorage.node.peers.clock import ClusterClock
-from raftstorage.node.raft.types import NotLeader
+from raftstorage.node.raft.types import NotLeader, Role
 from raftstorage.node.replica.driver import Driver, LeadershipLost
 from raftstorage.node.rpc.admin_client import connect_admin
 from raftstorage.node.service.storage import StorageService
@@ -26,7 +26,7 @@ from raftstorage.node.upkeep.directories import DirectoryMonitor
 from raftstorage.node.upkeep.facts import find_separate_jobs, is_read_only_site, list_uncollected, list_unpacked
 from raftstorage.node.upkeep.options import Settings, UpkeepOptions
 from raftstorage.node.upkeep.runner import JobRunner
-from raftstorage.node.upkeep.schedule import JOBS, Observation, Schedule, restart_delay
+from raftstorage.node.upkeep.schedule import JOBS, Observation, Schedule, list_unscheduled, restart_delay
 from raftstorage.proto import UPKEEP_LEVEL
 from raftstorage.proto.admin_pb2 import StatusRequest, UpkeepSettings, UpkeepState, UpkeepStatus
 from raftstorage.proto.settings.upkeep import ERROR_REPORT, FOLLOW, MAX_TIME_RATE, OFFLOAD, PASS_REPORT
@@ -96,10 +96,13 @@ class Supervisor:
         """Return the state that is recorded in the log. Thread-safe."""
         return UpkeepState.FromString(self._driver.databases.catalog.upkeep)
 
+    def _read_latest_state(self) -> UpkeepState:
+        return self.read_state() if self._term is None else self._term.schedule.state
+
     def status(self) -> UpkeepStatus:
         return UpkeepStatus(
             settings=UpkeepSettings(options=self._options.settings),
-            state=self.read_state() if self._term is None else self._term.schedule.state,
+            state=self._read_latest_state(),
             unpacked=list_unpacked(self._driver.databases, self._clock.now()),
             uncollected=list_uncollected(self._driver.databases, self._options.settings),
             unwritable=self._directories.list_obstacles(),
@@ -112,10 +115,15 @@ class Supervisor:
         running = (job for job in self._term.schedule.state.jobs if job.name in self.runner.processes)
         return any(not (JOBS[job.name].is_continuous and job.has_passed) for job in running)
 
-    def problem(self) -> str:
-        """Return this node's problem with its replicator, or ""."""
-        error = self._follow_error
-        return error and format_problem(f"the replicator has ended ({error})", "check the node's log")
+    def list_problems(self) -> Iterator[str]:
+        """Yield the problems that the jobs' records do not show: the replicator's, and jobs without a record."""
+        driver = self._driver
+        if error := self._follow_error:
+            yield format_problem(f"the replicator has ended ({error})", "check the node's log")
+        # A rolling upgrade must stay healthy, although it runs no job yet. A new cluster starts at level 0.
+        if driver.role is Role.LEADER and not 0 < driver.membership.level < UPKEEP_LEVEL:
+            for name in list_unscheduled(self._options.settings, self._read_latest_state()):
+                yield format_problem(f"the {name} job has not started yet", "wait for its first pass")
 
     async def run(self) -> None:
         """Supervise until cancelled. No error in here may stop the node."""

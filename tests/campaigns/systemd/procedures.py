@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import re
 import time
 
@@ -17,7 +18,7 @@ def require_three_voters(machines: Machines) -> str:
     """Check that the machines form one cluster, and return its id."""
     status = machines.read_status()
     roles = sorted(each.get("role", "") for each in status["nodes"])
-    require(roles == ["follower", "follower", "leader"], f"the cluster is incomplete: {status}")
+    require(roles == ["follower", "follower", "leader"], f"the roles are {roles}: {status['findings']}")
     return status["nodes"][0]["cluster_id"]
 
 
@@ -55,6 +56,8 @@ def deploy(machines: Machines, *, with_upkeep: bool) -> None:
     machines.run(certificates)
     machines.save("admin.sh", definitions)
     machines.run(start)
+    has_backup = any(job["name"] == "backup" and job["last_success"] for job in machines.read_status()["jobs"])
+    require(has_backup or not with_upkeep, "the cluster was healthy before its first backup")
     require_three_voters(machines)
 
 
@@ -117,9 +120,12 @@ def recover(site: Site) -> None:
     *steps, adoption = read_blocks(QUORUM_LOSS, "Recover with systemd")
     machines.replace_nodes(2, 3)
     machines.run_as_admin("".join(steps))
+    adopted_after = time.time()
     machines.run_as_admin(f"echo yes | {adoption}")
+    require_three_voters(machines)
     with site.editing():
-        require_three_voters(machines)
+        # A run that was refused just before the adoption counts as failed only when its process has exited.
+        wait_for_jobs(machines, adopted_after, "backup", max_failures=math.inf)
 
 
 def restore(site: Site) -> None:
@@ -156,7 +162,7 @@ def pack(site: Site) -> None:
     site.check()
 
 
-def wait_for_jobs(machines: Machines, since: float, *names: str, max_failures: int = 0) -> None:
+def wait_for_jobs(machines: Machines, since: float, *names: str, max_failures: float = 0) -> None:
     def have_succeeded() -> bool:
         jobs = {each["name"]: each for each in machines.read_status()["jobs"]}
         require(all(each["failures"] <= max_failures for each in jobs.values()), f"a job has failed: {jobs}")

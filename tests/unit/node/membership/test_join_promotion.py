@@ -8,6 +8,7 @@ from contextlib import asynccontextmanager
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest.mock import AsyncMock
 
 import grpc
 import pytest
@@ -18,10 +19,17 @@ from raftstorage.node.datadir.identity import (
     PendingPromotion,
     new_instance,
 )
+from raftstorage.node.diagnostics.findings import diagnose
 from raftstorage.node.membership import join
 from raftstorage.node.membership.join import LearnerPromotion
+from raftstorage.node.options import NodeOptions
 from raftstorage.node.raft.membership import Change, Member, MemberRole, Membership, apply_change, leave_joint
+from raftstorage.ops.admin.polling import query_cluster
+from raftstorage.ops.local import free_ports
 from raftstorage.proto import admin_pb2 as pb
+
+from tests.support.in_process import SECONDS
+from tests.unit.node.databases import start_nodes
 
 PROMOTION = PendingPromotion(vote=True, replaces=2)
 HERE, ELSEWHERE = "here:1", "elsewhere:1"
@@ -159,3 +167,25 @@ def test_only_a_committed_promotion_ends_the_request(state: str) -> None:
     cluster.driver.membership_index += state == "uncommitted"
     promotion = LearnerPromotion(cast(Any, cluster.driver), cast(Any, None))
     assert promotion._is_granted(PendingPromotion(vote=True)) is (state == "committed")
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("stays_learner", [False, True])
+def test_a_cluster_is_healthy_only_once_a_new_node_has_its_role(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, wait_for: Callable[..., Any], stays_learner: bool
+) -> None:
+    def list_findings() -> list[str]:
+        return [each.text for each in diagnose(query_cluster(nodes.addresses, SECONDS)) if not each.advisory]
+
+    monkeypatch.setattr(join, "PROMOTION_INTERVAL_SECONDS", 0.02)
+    with start_nodes(tmp_path, 1) as nodes:
+        nodes.options[2] = NodeOptions(
+            0, tmp_path / "new", join=(nodes.addresses,), listen=f"127.0.0.1:{free_ports(1)[0]}"
+        )
+        with monkeypatch.context() as patch:
+            patch.setattr(LearnerPromotion, "_request_change", AsyncMock())
+            nodes.start(2, learner=stays_learner)
+            expected = [] if stays_learner else ["node 2: it has joined, but is not a voter yet"]
+            wait_for(lambda: list_findings() == expected, "the new node to catch up")
+        wait_for(lambda: not list_findings(), "a healthy cluster")
+        assert nodes.nodes[2].driver.membership.voters == ({1} if stays_learner else {1, 2})

@@ -9,6 +9,7 @@ import time
 from contextlib import ExitStack, closing
 from functools import partial
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import pytest
 from persistent.mapping import PersistentMapping
@@ -240,6 +241,26 @@ def test_a_replicator_that_waits_for_its_source_reports_progress(site, monkeypat
             "follow", site.nodes.addresses
         )
         assert CliRunner().invoke(app, command).exit_code == 42
+
+
+@pytest.mark.parametrize("option", ["backup", "blob_store"])
+def test_a_new_location_is_not_healthy_before_its_job_is_scheduled(site, tmp_path, monkeypatch, option):
+    def restart_with(location):
+        site.nodes.stop(1)
+        site.configure(**flags | {option: str(tmp_path / location)})
+        site.nodes.start(1)
+        site.nodes.wait_for_leader()
+        return site.statuses()
+
+    flags = {option: str(tmp_path / "first"), "offload_after": "1d" if option == "blob_store" else ""}
+    with monkeypatch.context() as patch:
+        patch.setattr(supervisor.Supervisor, "_tick", AsyncMock())
+        site.start(**flags)
+        assert assess_health(site.statuses()) == "degraded"
+    site.wait_for(lambda: any(site.jobs("last_success").values()))
+    monkeypatch.setattr(supervisor.Supervisor, "_tick", AsyncMock())
+    assert "has not started" not in str(diagnose(restart_with("first")))
+    assert "has not started" in str(diagnose(restart_with("second")))
 
 
 def test_an_overdue_job_degrades_the_cluster(site):
