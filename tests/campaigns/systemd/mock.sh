@@ -17,16 +17,17 @@ scp() {
 }
 chown() { :; }
 sleep() { command sleep 0.2; }
-runuser() { RAFTSTORAGE_NODE_DIR=$HOME/var/lib/raftstorage/node "${@:4}"; }
+runuser() { "${@:4}"; }
 systemd-run() (
     while [[ $1 = -* ]]; do
         case $1 in
             -E) export "$2" && shift ;;
-            -p | --uid) shift ;;
+            -p) [[ $2 != EnvironmentFile=* ]] || { set -a && . "${2#*=}"; } || exit; shift ;;
+            --uid) shift ;;
         esac
         shift
     done
-    "$@"
+    RAFTSTORAGE_NODE_DIR=$HOME/var/lib/raftstorage/node "$@"
 )
 systemctl() {
     local id=${*: -1} ports=($PORTS)

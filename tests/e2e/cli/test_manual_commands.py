@@ -62,6 +62,12 @@ def test_the_production_page_leads_to_a_restored_commit(machines: LocalMachines,
     attempt = f"rm -rf restored; ({rehearsal}) || true"
     machines.wait_for(lambda: "['greeting']" in machines.run_as_admin(attempt), "the commit in a restored backup")
 
+    pid, variable = (tmp_path / "node-1/pid").read_text(), "RAFTSTORAGE_BACKUP_AWS_ENDPOINT_URL"
+    procedures.set_option(machines, "backup", '"s3://backups/site"')
+    machines.save("store.env", f"{variable}=127.0.0.1:1\nAWS_ACCESS_KEY_ID=dummy\nAWS_SECRET_ACCESS_KEY=dummy\n")
+    assert variable in machines.run_as_admin("copy_files 1; start_node 1 || true")
+    assert (tmp_path / "node-1/pid").read_text() == pid, "an endpoint without a scheme has restarted the node"
+
 
 @pytest.mark.timeout(600)
 def test_a_site_in_a_named_database_survives_all_procedures(machines: LocalMachines) -> None:
