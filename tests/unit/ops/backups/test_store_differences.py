@@ -66,7 +66,7 @@ def test_a_stalled_listing_is_repeated_once_and_then_awaited(mock, monkeypatch, 
             return False
         monkeypatch.setattr(retries, "LISTING_STALL_SECONDS", 0)
         reads = mock.counts["GET"] - requests.setdefault(asyncio.current_task(), mock.counts["GET"])
-        return reads < (50 if asyncio.current_task() is next(iter(requests)) else 2)
+        return reads < (5000 if asyncio.current_task() is next(iter(requests)) else 2)
 
     names = ["file", *(f"file{number:02}" for number in range(60 * stalled))]
     for name in names:
