@@ -28,8 +28,7 @@ from raftstorage.ops.admin.polling import query_cluster
 from raftstorage.ops.local import free_ports
 from raftstorage.proto import admin_pb2 as pb
 
-from tests.support.in_process import SECONDS
-from tests.unit.node.databases import start_nodes
+from tests.support.in_process import SECONDS, start_nodes
 
 PROMOTION = PendingPromotion(vote=True, replaces=2)
 HERE, ELSEWHERE = "here:1", "elsewhere:1"
