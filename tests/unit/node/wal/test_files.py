@@ -94,3 +94,11 @@ def test_short_writes_continue_at_the_right_offset(tmp_path: Path, monkeypatch: 
     monkeypatch.setattr(os, "pwrite", lambda descriptor, data, offset: pwrite(descriptor, data[:50], offset))
     filled(tmp_path, 3).close()
     assert tuple(reopened(tmp_path).entries) == entries(1, 3)
+
+
+def test_a_second_close_does_not_write_to_a_reused_descriptor(tmp_path: Path) -> None:
+    wal = filled(tmp_path / "log", 1)
+    wal.close()
+    with (tmp_path / "other").open("w+b") as other:
+        wal.close()
+        assert other.read() == b""

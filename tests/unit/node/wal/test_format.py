@@ -102,9 +102,11 @@ def test_a_file_of_another_format_or_name_is_refused(tmp_path: Path) -> None:
     (path,) = tmp_path.glob("*.segment")
     data = path.read_bytes()
     path.write_bytes(data[:8] + struct.pack(">I", fmt.FORMAT + 1) + data[12:])
+    (temporary := tmp_path / "0000000000000002.new").touch()
     with pytest.raises(WalError, match=f"format {fmt.FORMAT + 1}; this version supports formats 1 to 2") as no:
         opened(tmp_path)
     assert not isinstance(no.value, WalCorrupt)
+    assert temporary.exists(), "the log of a newer release must be left untouched"
     path.write_bytes(b"something else" + data[14:])
     with pytest.raises(WalCorrupt, match="not a log segment"):
         opened(tmp_path)

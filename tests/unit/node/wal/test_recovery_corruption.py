@@ -19,7 +19,7 @@ from raftstorage.node.wal.segment import Segment
 
 from tests.simulation.disk import LOG, SECTOR, SimFiles
 from tests.support.fuzzing import explore
-from tests.unit.node.wal.log_directory import filled, opened, reopened
+from tests.unit.node.wal.log_directory import entry, filled, opened, reopened
 from tests.unit.node.wal.log_model import SEGMENT, State, batches, observed, outcomes, writes_of
 
 
@@ -219,10 +219,10 @@ def damage_under_an_open_log(disk: Disk, data: st.DataObject) -> None:
     wal = Wal.open(LOG, segment_bytes=SEGMENT, cache_bytes=0, files=disk.files)
     path = data.draw(st.sampled_from(disk.paths()))
     damage(data.draw, disk, path, 0, len(disk.files._files[path].content))
-    for entry in disk.state.entries:
-        index = entry.index
+    for written in disk.state.entries:
+        index = written.index
         try:
-            assert wal.entries(index, index + 1, 0) == [entry]
+            assert wal.entries(index, index + 1, 0) == [written]
         except WalCorrupt as error:
             event("refused")
             assert error.file == path and f"entry {index}" in str(error)
@@ -230,6 +230,20 @@ def damage_under_an_open_log(disk: Disk, data: st.DataObject) -> None:
 
 def test_corruption_of_an_open_log_never_returns_wrong_data() -> None:
     explore(damage_under_an_open_log, 50)
+
+
+@pytest.mark.parametrize("kind", ["entry", "vote"])
+def test_a_stale_record_with_a_valid_checksum_is_not_returned_as_the_entry(tmp_path: Path, kind: str) -> None:
+    """A disk that loses a write may return a record of a torn batch that had the same offset."""
+    with closing(filled(tmp_path, 2)) as wal:
+        path, name, offset = wal.locate_entry(2)
+        seed, start = fmt.seed(bytes.fromhex(name)), offset - fmt.RECORD_HEADER_BYTES - fmt.ENTRY_HEADER_BYTES
+        stale = {"entry": fmt.entry(seed, start, entry(3)), "vote": [fmt.state(seed, start, HardState(1, 2))]}
+        with path.open("r+b") as file:
+            file.seek(start)
+            file.writelines(stale[kind])
+        with pytest.raises(WalCorrupt, match="entry 2"):
+            wal.entries(2, 3, 0)
 
 
 def test_zeroed_tail_of_an_earlier_segment_is_refused_and_nothing_is_truncated(tmp_path: Path) -> None:

@@ -35,6 +35,7 @@ def test_compaction_removes_entries_for_readers_and_from_disk(tmp_path: Path) ->
             wal.term(below)
     with pytest.raises(IndexError):
         wal.entries(5, 7, 1000)
+    assert [index for index in range(12) if wal.locate_entry(index)] == [6, 7, 8, 9, 10]
     wal.close()
     assert reopened(tmp_path) == State((5, 1), entries(6, 10), HardState(1, 2))
 
@@ -154,16 +155,17 @@ def test_a_reset_to_a_missing_entry_empties_the_log(tmp_path: Path, index: int, 
     assert reopened(tmp_path) == full
 
 
-def test_a_reset_to_an_existing_entry_keeps_later_entries(tmp_path: Path) -> None:
-    wal = filled(tmp_path, 6)
+@pytest.mark.parametrize("last", [4, 6])
+def test_a_reset_to_an_existing_entry_keeps_later_entries(tmp_path: Path, last: int) -> None:
+    wal = filled(tmp_path, last)
     wal.reset(4, 1, HardState(5, 3))
-    assert observed(wal) == State((0, 0), entries(1, 6), HardState(5, 3)), (
+    assert observed(wal) == State((0, 0), entries(1, last), HardState(5, 3)), (
         "the new base must take effect only after compact"
     )
     wal.compact(4)
-    assert observed(wal) == State((4, 1), entries(5, 6), HardState(5, 3))
+    assert observed(wal) == State((4, 1), entries(5, last), HardState(5, 3))
     wal._release()
-    assert reopened(tmp_path) == State((4, 1), entries(5, 6), HardState(5, 3))
+    assert reopened(tmp_path) == State((4, 1), entries(5, last), HardState(5, 3))
 
 
 def test_a_reset_makes_its_hard_state_durable(tmp_path: Path) -> None:
@@ -270,6 +272,7 @@ def record_of(kind: int, payload: bytes) -> Callable[[int, int], bytes]:
         (base_of(2, 1), "cannot follow base"),
         (base_of(3, 2), "cannot follow base"),
         (base_of(5, 2), "cannot follow base"),
+        (base_of(6, 2), "base 6 of term 2"),
         (lambda seed, offset: b"".join(fmt.entry(seed, offset, entry(3, 2, 9))), "in a log with base 3"),
         (record_of(fmt.BASE, b"short"), "requires a buffer"),
         (record_of(fmt.STATE, b"short"), "requires a buffer"),

@@ -63,6 +63,17 @@ def test_a_smaller_segment_is_created_when_space_is_low(
     wal.close()
 
 
+def test_a_log_that_had_no_space_for_its_first_segment_opens_later(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    with monkeypatch.context() as patched:
+        leave(MIB // 2, patched)
+        with pytest.raises(OSError, match="No space"):
+            Wal.open(tmp_path)
+    Wal.open(tmp_path).close()
+    assert sizes(tmp_path) == [MIN_SEGMENT_BYTES]
+
+
 def test_segments_grow_with_their_log(tmp_path: Path) -> None:
     wal = Wal.open(tmp_path, segment_bytes=WHOLE * 3)
     for index in range(1, 20):

@@ -348,6 +348,35 @@ def test_a_failed_batch_does_not_reappear_after_a_failed_recovery(seed: int) -> 
     assert observed(Wal.open(LOG, segment_bytes=SEGMENT, files=files.after_power_cut())) == observed(wal)
 
 
+class KilledInRename(SimFiles):
+    """A simulated disk whose process dies when the second segment has got its name."""
+
+    def rename(self, path: Path, to: Path) -> None:
+        super().rename(path, to)
+        if int(to.stem) == 2:
+            raise Gone
+
+    def sync_directory(self, directory: Path) -> None:
+        if directory == LOG:  # in `SimFiles`, a sync of the parent makes the log's names durable too
+            super().sync_directory(directory)
+
+
+@pytest.mark.parametrize("restarts", [0, 1])
+def test_a_kill_after_the_rename_of_a_segment_and_a_later_power_cut_lose_nothing(restarts: int) -> None:
+    files = KilledInRename(random.Random(0), lambda name: None)
+    wal = log_directory.opened(LOG, files=files)
+    wal.write(None, log_directory.entries(1, 2))
+    with pytest.raises(Gone):
+        wal.write(None, [log_directory.entry(3)])
+    files.kill()
+    if restarts:
+        log_directory.opened(LOG, files=files).write(None, [log_directory.entry(3)])
+    else:
+        files.sync_directory(LOG)  # the kernel may write the name before the contents
+    found = observed(log_directory.opened(LOG, files=files.after_power_cut()))
+    assert found.entries == log_directory.entries(1, 2 + restarts)
+
+
 @pytest.mark.integration
 def test_acknowledged_writes_survive_kill_9(tmp_path: Path) -> None:
     program = """
