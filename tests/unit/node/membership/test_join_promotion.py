@@ -187,4 +187,4 @@ def test_a_cluster_is_healthy_only_once_a_new_node_has_its_role(
             expected = [] if stays_learner else ["node 2: it has joined, but is not a voter yet"]
             wait_for(lambda: list_findings() == expected, "the new node to catch up")
         wait_for(lambda: not list_findings(), "a healthy cluster")
-        assert nodes.nodes[2].driver.membership.voters == ({1} if stays_learner else {1, 2})
+        assert nodes.nodes[1].driver.membership.voters == ({1} if stays_learner else {1, 2})
