@@ -18,6 +18,7 @@ from pathlib import Path
 from typing import Any
 
 from raftstorage.client.storage.blob_staging import may_have_blob
+from raftstorage.client.storage.commit.gaps import PACKED_STATUSES
 from raftstorage.ops.backups.backup_set import is_backup_set
 from raftstorage.ops.backups.restore import skip_issued_oids
 from raftstorage.ops.oid_map import OidMap
@@ -175,10 +176,10 @@ def copy(
         outcome.notes += check.notes
         outcome.findings = check.findings
         outcome.lacks_garbage = check.lacks_garbage
-        if since == Z64 and not current_only and _is_missing_beginning(source, target, outcome.resumed_after):
+        if since == Z64 and _is_missing_beginning(source, target, outcome.resumed_after):
             raise CommandError(
                 f"{target.name} is missing the first transactions of {source.name}, as after an export with "
-                "--since or --current: use the same option again, or export to a new file. Nothing was written",
+                "--since: use the same option again, or export to a new file. Nothing was written",
                 2,
             )
         _report_earlier_problems(source, check, since, outcome, verify=bool(verify))
@@ -222,6 +223,8 @@ def copy(
             f"{source.name} holds several databases, and only the default database was copied. For another "
             "database, use `raftstorage restore --storage NAME`"
         )
+    if since != Z64 and _find_late_start_status(source, target, outcome.last) in PACKED_STATUSES:
+        outcome.lacks_garbage = True  # only a full comparison can distinguish this target from a packed copy
     _save_receipt(target if cluster is source else source, position, copied_at, outcome)
     return outcome
 
@@ -387,9 +390,14 @@ class _CheckedTransactions:
 
 def _is_missing_beginning(source: Endpoint, target: Endpoint, target_tid: bytes) -> bool:
     """Return whether the target's first transaction is later than the source's, and a pack does not explain it."""
-    mine, theirs = (next(side.transactions(Z64, target_tid), None) for side in (source, target))
-    is_later = mine is not None and theirs is not None and mine.tid < theirs.tid
+    is_later = _find_late_start_status(source, target, target_tid) not in (None, *PACKED_STATUSES)
     return is_later and target.keeps_history and target.packed_tid() == Z64
+
+
+def _find_late_start_status(source: Endpoint, target: Endpoint, target_tid: bytes) -> str | bytes | None:
+    """Return the status of the target's first transaction if the source has an earlier one, or else None."""
+    mine, theirs = (next(side.transactions(Z64, target_tid), None) for side in (source, target))
+    return theirs.status if mine is not None and theirs is not None and mine.tid < theirs.tid else None
 
 
 def _verify(source: Endpoint, target: Endpoint, start: bytes, outcome: CopyResult, current_only: bool) -> None:

@@ -26,7 +26,8 @@ class Receipt(NamedTuple):
     the source now has other settings, with which it may have other blobs.
 
     `lacks_garbage` means that the target had collected objects that the source still had. An undo or a restore in
-    the source can make them reachable again, so the next run must compare in full.
+    the source can make them reachable again, so the next run must compare in full. It is also set if `--since`
+    has left out packed transactions.
 
     `corruptions` lists the ranges of the file that imports have skipped. It is None if an older release wrote the
     receipt.
