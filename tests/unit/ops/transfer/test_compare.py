@@ -9,8 +9,10 @@ import sys
 import time
 import zlib
 from collections.abc import Callable, Container
+from contextlib import closing, nullcontext
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 import transaction
@@ -21,12 +23,15 @@ from raftstorage.client import ClientStorage
 from raftstorage.ops.output.errors import CommandError
 from raftstorage.ops.transfer.compare import Counts, DatabasesDiffer, Side, compare, references
 from raftstorage.ops.transfer.endpoints import FileEndpoint
+from ZODB.blob import Blob
 from ZODB.Connection import TransactionMetaData
 from ZODB.FileStorage import FileIterator, FileStorage
 from ZODB.serialize import referencesf
+from ZODB.tests.hexstorage import HexStorage
 from ZODB.utils import p64
 
 from tests.unit.ops.transfer.files import append_changes, content_of, make_datafs, run_export, run_import
+from tests.unit.ops.transfer.histories import copy_between, make_tid, pickle_references, write_history
 
 pytestmark = pytest.mark.integration
 
@@ -192,6 +197,66 @@ def test_nothing_may_be_missing_after_the_pack_time(tmp_path: Path) -> None:
         compared(unpacked, less)
 
 
+#: A history, the side that lacks some of it, that side's upcoming transactions, and why no pack explains it.
+MISSING_RECORDS = {
+    "replaced at the pack time": ("1: 0>1 1; 2: 1; 3: 0", "1p: 0>1; 2p: 1; 3: 0", "", None),
+    "garbage at the pack time": ("1: 0; 2: 1; 3: 0", "1p: 0; 3: 0", "", None),
+    "reused oid": ("1: 0 1; 2: 0>1 1", "1p: 0; 2: 0>1 1", "", None),
+    "deleted root": ("1: 0 1; 2: 0-", "1p: 1", "", None),
+    "deleted but referenced": ("1: 0>1 1; 2: 1-", "1p: 0>1", "", None),
+    "replaced beyond the range": ("1: 0>1 1", "1p: 0>1; 2p: 1; 3: 0", "", None),
+    "upcoming and packed": ("1: 0>1 1", "1p: 0>1", "2p: 1", None),
+    "upcoming and undoable": ("1: 0>1 1", "1p: 0>1", "2: 1", "refers to it"),
+    "needed at the pack time": ("1: 0>1 1; 2: 1", "1p: 0>1; 2: 1", "", "refers to it"),
+    "needed later": ("1: 0 1; 2: 0>1", "1p: 0; 2: 0>1", "", "refers to it"),
+    "lost root": ("1: 0 1", "1p: 1", "", "it is the root"),
+    "lost deletion": ("1: 0 1; 2: 1-", "1p: 0 1", "", "the older revision"),
+}
+
+
+@pytest.mark.parametrize("case", MISSING_RECORDS)
+def test_which_missing_records_a_pack_explains(tmp_path: Path, case: str) -> None:
+    *histories, reason = MISSING_RECORDS[case]
+    paths = [write_history(tmp_path / f"{n}.fs", each) for n, each in enumerate(histories)]
+    with (
+        FileEndpoint(paths[0], None) as whole,
+        FileEndpoint(paths[1], None) as packed,
+        FileEndpoint(paths[2], None) as upcoming,
+        pytest.raises(DatabasesDiffer, match=reason) if reason else nullcontext(),
+    ):
+        side = Side(packed, packed.transactions(Z64, whole.last_tid()), upcoming=upcoming.transactions)
+        compare(Side(whole, whole.transactions()), side)
+
+
+def test_a_pack_may_advance_during_the_comparison(tmp_path: Path) -> None:
+    whole, packed = write_history(tmp_path / "a.fs", "1: 0; 2: 0; 3: 0"), write_history(tmp_path / "b.fs", "3p: 0")
+    with mock.patch.object(FileEndpoint, "packed_tid", side_effect=[make_tid(1), make_tid(3)]):
+        assert compared(whole, packed).transactions == 1
+
+
+def test_descriptions_must_match_unless_a_side_keeps_no_history(
+    tmp_path: Path, relstorage: Callable[..., str]
+) -> None:
+    path, other = (write_history(tmp_path / name, "1: 0", description=name) for name in ("a.fs", "b.fs"))
+    with pytest.raises(DatabasesDiffer, match="has a different description"):
+        compared(path, other)
+    history_free = relstorage("free", keep_history=False)
+    assert copy_between(path, history_free).compared.records == 1
+    assert copy_between(history_free, path, verify=True).compared.records == 1
+
+
+@pytest.mark.parametrize("wrap", [lambda storage: storage, HexStorage], ids=["plain", "encoded"])
+def test_a_blob_that_either_side_lacks_is_a_difference(tmp_path: Path, wrap: Any) -> None:
+    path, blobs, empty = tmp_path / "Data.fs", tmp_path / "blobs", tmp_path / "empty"
+    empty.mkdir()
+    with closing(ZODB.DB(wrap(FileStorage(str(path), blob_dir=str(blobs))))) as db, db.transaction() as connection:
+        connection.root.file = Blob(b"content")
+    with FileEndpoint(path, blobs) as whole, FileEndpoint(shutil.copy(path, tmp_path / "less.fs"), empty) as less:
+        for sides in ((whole, less), (less, whole)):
+            with pytest.raises(DatabasesDiffer, match=r"is missing in .*less\.fs"):
+                compare(*(Side(each, each.transactions()) for each in sides))
+
+
 # ---- Complete copies -------------------------------------------------------------------------------------------
 
 
@@ -337,6 +402,7 @@ def test_incremental_copy_after_a_pack_removed_the_last_transactions(
         with pytest.raises(CommandError, match=r"has no transaction in common with .* Nothing was") as caught:
             run_import(path, db_address)
         assert caught.value.exit_code == 2
+        assert run_import(path, db_address, same_database=True).copied.transactions == 1
 
 
 HOSTILE = {
@@ -364,5 +430,6 @@ def test_references_match_those_that_zodb_finds(tmp_path: Path) -> None:
     path = make_datafs(tmp_path / "Data.fs")
     records = [record.data for each in FileIterator(str(path)) for record in each if record.data]
     assert sum(len(referencesf(data)) for data in records) > 5
+    records.append(pickle_references(p64(1), ["w", (p64(2),)], ["n", ("other", p64(3))]))
     for data in records:
         assert references(data) == references(b".z" + zlib.compress(data)) == referencesf(data)

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
+from unittest import mock
 
 import pytest
 import transaction
@@ -21,6 +22,7 @@ from ZODB.serialize import referencesf
 from ZODB.utils import p64
 
 from tests.unit.ops.transfer.files import append_changes, content_of, make_datafs, offsets, run_export, run_import
+from tests.unit.ops.transfer.histories import copy_between, make_tid, write_history
 
 pytestmark = pytest.mark.integration
 
@@ -38,6 +40,8 @@ def test_import_then_export_preserves_everything(
     assert (outcome.resumed_after, outcome.last) == (Z64, original[-1][0])
     assert outcome.copied.transactions == outcome.compared.transactions == len(original)
     assert outcome.copied.records == sum(len(each[5]) for each in original)
+    size = sum(len(record[2] or b"") for each in original for record in each[5])
+    assert outcome.copied.bytes == outcome.compared.bytes == size
     assert outcome.problems == outcome.notes == []
     assert stored() == original
 
@@ -86,6 +90,30 @@ def test_an_incremental_copy_works_after_the_source_is_packed(tmp_path: Path, db
     outcome = run_import(path, db_address, verify=True)
     assert outcome.copied.transactions == 3
     assert outcome.compared.transactions == len(content_of(path))
+
+
+@pytest.mark.parametrize("copied_by", ["an earlier run", "this run"])
+def test_a_copy_of_current_revisions_deletes_an_object_that_it_has_copied(tmp_path: Path, copied_by: str) -> None:
+    source, target = write_history(tmp_path / "Data.fs", "1: 0 1; 2: 1-"), tmp_path / "copy.fs"
+    if copied_by == "an earlier run":
+        copy_between(source, write_history(target, "1p: 0 1"), current_only=True)
+    else:  # as if a pack had overtaken the copy
+        with (
+            mock.patch.object(FileEndpoint, "complete_tid", return_value=make_tid(1)),
+            mock.patch.object(FileEndpoint, "consistent_tid", return_value=make_tid(2)),
+        ):
+            copy_between(source, target, current_only=True)
+    assert content_of(target)[-1][5] == [(p64(1), make_tid(2), None, None)]
+
+
+def test_a_copy_gets_the_keep_garbage_mark_or_a_warning(tmp_path: Path, db_address: str) -> None:
+    run_import(make_datafs(tmp_path / "Data.fs"), db_address)
+    with ClusterEndpoint(db_address, 30.0) as source, ClusterEndpoint(f"embedded:{tmp_path}/copy", 30.0) as target:
+        source.store_mark()
+        (note,) = copy.copy(source, target).notes
+        assert target.keeps_garbage() and "cannot see the keep-garbage mark" in note
+    (note,) = run_export(tmp_path / "out.fs", db_address).notes
+    assert "never pack" in note
 
 
 # ---- Rejected copies -------------------------------------------------------------------------------------------

@@ -9,6 +9,8 @@ import pytest
 from raftstorage.ops.transfer.findings import Findings
 from ZODB.utils import p64
 
+from tests.unit.ops.transfer.histories import pickle_references
+
 #: A pickler starts a new frame after this number of bytes, from protocol 4 on.
 FRAME_BYTES = 1 << 16
 
@@ -41,3 +43,9 @@ def test_only_strong_references_are_found(protocol: int, reference: object, expe
         findings = Findings()
         findings.inspect_record(make_record(protocol, reference, padding))
         assert findings.referenced_databases == expected, padding
+
+
+def test_local_and_weak_references_beside_a_strong_reference_name_no_database() -> None:
+    findings = Findings()
+    findings.inspect_record(pickle_references(p64(1), ["w", (p64(2), "weak")], ["n", ("strong", p64(3))]))
+    assert findings.referenced_databases == {"strong"}

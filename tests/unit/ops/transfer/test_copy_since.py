@@ -15,6 +15,7 @@ from ZODB.FileStorage import FileStorage
 
 from tests.support.commands import run_command
 from tests.unit.ops.transfer.files import run_export
+from tests.unit.ops.transfer.histories import copy_between, make_tid, write_history
 
 pytestmark = pytest.mark.integration
 
@@ -61,8 +62,15 @@ def test_a_file_without_its_beginning_is_never_continued_as_a_whole_database(tmp
         since = db.storage.lastTransaction()
         if is_packed:
             db.pack()
+    file = tmp_path / "only.fs"
     for expected in (1, 0):
-        assert run_export(file := tmp_path / "only.fs", db_address, since=since).copied.transactions == expected
+        assert run_export(file, db_address, since=since).copied.transactions == expected
     for current_only in (False, True):
         with pytest.raises(CommandError, match="Nothing was written"):
             run_export(file, db_address, current_only=current_only)
+
+
+def test_since_may_be_later_than_the_target_if_it_skips_no_transaction(tmp_path):
+    source, target = write_history(tmp_path / "a.fs", "1: 0; 5: 0"), write_history(tmp_path / "b.fs", "1: 0")
+    outcome = copy_between(source, target, since=make_tid(5))
+    assert outcome.copied.transactions == outcome.compared.transactions == 1

@@ -7,6 +7,7 @@ import shutil
 from contextlib import closing, contextmanager
 from functools import partial
 from itertools import islice
+from unittest import mock
 
 import pytest
 import transaction
@@ -16,12 +17,14 @@ from raftstorage.client import ClientStorage
 from raftstorage.client.cluster.calls import admin
 from raftstorage.ops.output.errors import CommandError
 from raftstorage.ops.transfer import copy, resume
-from raftstorage.ops.transfer.endpoints import Target
+from raftstorage.ops.transfer.endpoints import ClusterEndpoint, Target
+from raftstorage.proto.epochs import NO_POSITION
 from ZODB.blob import Blob
 from ZODB.FileStorage import FileStorage
 from ZODB.tests.hexstorage import HexStorage
 
 from tests.unit.ops.transfer.files import run_export, run_import
+from tests.unit.ops.transfer.histories import copy_between, make_tid, write_history
 
 pytestmark = pytest.mark.integration
 
@@ -72,18 +75,66 @@ def test_a_pack_does_not_hide_that_the_source_was_rolled_back(tmp_path, db_addre
     assert file.read_bytes() == before
 
 
-def test_an_import_notices_a_file_that_was_rolled_back_and_packed(tmp_path, db_address):
+@pytest.mark.parametrize("kind", ["path", "configuration"])
+def test_an_import_notices_a_file_that_was_rolled_back_and_packed(tmp_path, db_address, config, kind):
     with opened(file := tmp_path / "Data.fs") as db:
         count(db, "ab")
         older = file.read_bytes()
         count(db, "abbb")
-    run_import(file, db_address)
+    source = file if kind == "path" else config(f"<filestorage>\n path {file}\n</filestorage>")
+    run_import(source, db_address)
     file.write_bytes(older)
     with opened(file) as db:
         count(db, "b")
         db.pack()
     with pytest.raises(CommandError, match="not an earlier state"):
-        run_import(file, db_address)
+        run_import(source, db_address)
+
+
+@pytest.mark.parametrize(
+    ("scheme", "history"),
+    [
+        pytest.param("", "1: 0>1 1; 3: 2; 4: 2; 5: 2", id="no receipt"),
+        pytest.param("file://", "1p: 0>1 1; 5: 2", id="no last transaction"),
+        pytest.param("file://", "1p: 0>1 1; 4p: 2; 5p: 3", id="packed since"),
+    ],
+)
+def test_without_proof_a_difference_outside_the_samples_is_found(tmp_path, scheme, history):
+    source = write_history(tmp_path / "Data.fs", history)
+    target = write_history(tmp_path / "copy.fs", "1: 0>1 1; 2: 1; 3: 2; 4: 2")
+    with pytest.raises(CommandError, match=f"not an earlier state .* transaction {make_tid(2).hex()}"):
+        copy_between(f"{scheme}{source}", f"{scheme}{target}")
+
+
+def test_a_target_whose_last_transaction_lacks_a_record_is_refused(tmp_path):
+    source = write_history(tmp_path / "Data.fs", "1: 0; 2: 0>1 1; 3: 2")
+    target = write_history(tmp_path / "copy.fs", "1: 0; 2: 0>1")
+    with pytest.raises(CommandError, match="not an earlier state"):
+        copy_between(f"file://{source}", f"file://{target}")
+
+
+def test_an_export_continues_after_its_file_has_repaired_a_rollback(tmp_path, db_address):
+    with opened(db_address) as db:
+        count(db, "a")
+    shutil.copytree(tmp_path / "database", tmp_path / "older")
+    with opened(db_address) as db:
+        count(db, "b")
+    run_export(file := tmp_path / "Data.fs", db_address)
+    run_import(f"file://{file}", older := f"embedded:{tmp_path}/older")  # a URI leaves the receipt alone
+    with opened(older) as db:
+        count(db, "c")
+    assert run_export(file, older).copied.transactions == 1
+
+
+def test_an_export_during_which_the_source_was_rolled_back_leaves_no_receipt(tmp_path, db_address):
+    positions = []
+    with ClusterEndpoint(db_address, 30.0) as cluster:
+        for name in "ab":
+            count(ZODB.DB(cluster.storage), name)
+            positions.append(cluster.position())
+    with mock.patch.object(ClusterEndpoint, "position", side_effect=reversed(positions)):
+        run_export(tmp_path / "Data.fs", db_address)
+    assert not (tmp_path / "Data.fs.position").exists()
 
 
 @pytest.mark.parametrize("kind", ["path", "uri"])
@@ -237,7 +288,7 @@ def test_an_import_notices_that_objects_of_an_earlier_run_are_collected(tmp_path
         run_import(file, db_address)
 
 
-@pytest.mark.parametrize("how", ["during verification", "current revisions", "both sides packed"])
+@pytest.mark.parametrize("how", ["during verification", "current revisions", "both sides packed", "older nodes"])
 def test_an_import_is_not_incremental_after_the_target_has_collected(tmp_path, db_address, monkeypatch, how):
     monkeypatch.setattr(resume, "OVERLAP_TRANSACTIONS", 1)
     with opened(file := tmp_path / "Data.fs") as db:
@@ -246,7 +297,10 @@ def test_an_import_is_not_incremental_after_the_target_has_collected(tmp_path, d
             del connection.root()["a"]
         deletion = db.undoInfo()[0]
     source = file if how == "during verification" else f"file://{file}"  # a URI has no receipt
-    run = partial(run_import, source, db_address, current_only=how == "current revisions")
+    run = partial(run_import, source, db_address, current_only=how in ("current revisions", "older nodes"))
+    if how == "older nodes":  # a mock of nodes that do not count their packs
+        for module in ("transfer.endpoints", "connect.ancestry"):
+            monkeypatch.setattr(f"raftstorage.ops.{module}.read_position", lambda _: NO_POSITION)
     verify = copy._verify
 
     def verify_and_pack(source, target, *arguments):

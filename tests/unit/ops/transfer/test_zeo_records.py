@@ -6,6 +6,7 @@ The oracle is the server's file before it was damaged.
 import time
 from contextlib import closing, contextmanager
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import ZEO
@@ -23,6 +24,7 @@ from ZODB.POSException import UndoError
 from ZODB.utils import p64
 
 from tests.unit.ops.transfer.files import content, content_of, offsets
+from tests.unit.ops.transfer.histories import make_tid, write_history
 
 FILE, COPY = Path("Data.fs"), Path("copy.fs")
 SECTION = "<filestorage>\n path Data.fs\n</filestorage>"
@@ -30,7 +32,7 @@ ZLIB = "%import zc.zlibstorage\n<zlibstorage>\n{}\n</zlibstorage>"
 SERVER_ZLIB = ZLIB.replace("zlibstorage>", "serverzlibstorage>")
 HEX = "%import ZODB.tests\n<hexstorage>\n{}\n</hexstorage>"
 #: The offsets of bytes in a record header.
-FIELDS = {"transaction position": 31, "length": 39}
+FIELDS = {"transaction position": 31, "version length": 33, "length": 39}
 
 
 @pytest.fixture(autouse=True)
@@ -92,7 +94,7 @@ def test_every_run_stops_before_an_incomplete_transaction(status, wrapper, rng, 
         expected, records = content(storage.iterator()), list_records(status)
     with serve(client_wrapper=wrapper):
         for record in records if pytestconfig.option.thorough else rng.sample(records, 2):
-            flip_bit(record, field := rng.choice(list(FIELDS)))
+            flip_bit(record, field := rng.choice(["transaction position", "length"]))
             for _ in ("first", "resumed"):
                 with pytest.raises(CommandError, match=rf"omitted .* {record.tid.hex()}.*plain path"):
                     run_copy(verify=False)
@@ -102,6 +104,39 @@ def test_every_run_stops_before_an_incomplete_transaction(status, wrapper, rng, 
                 each.unlink()
         assert run_copy() == []
     assert content_of(COPY) == expected
+
+
+@pytest.mark.parametrize("later", ["1", "1-"], ids=["replaced", "deleted"])
+@pytest.mark.parametrize("case", ["plain", "extension", "packed", "resumed during a pack"])
+def test_an_omitted_revision_that_is_no_longer_current_is_found(case, later, monkeypatch):
+    history = f"1p: 0; 2{'p' if case == 'packed' else ''}: 2 1; 3: {later}"
+    write_history(FILE, history, extension={"key": 1} if case == "extension" else None)
+    if case == "resumed during a pack":
+        write_history(COPY, "1p: 0")
+        monkeypatch.setattr(FileStorage, "undoLog", mock.Mock(side_effect=UndoError("mock pack")))
+    with serve():
+        flip_bit(list_records()[2])
+        with pytest.raises(CommandError, match=f"omitted .* {make_tid(2).hex()}"):
+            run_copy()
+
+
+def test_an_object_that_the_server_cannot_load_is_not_the_end_of_its_index():
+    write_history(FILE, "1p: 0 2 1")
+    with serve():
+        _, first, second = list_records()
+        flip_bit(first)  # the iterator ends the transaction here
+        flip_bit(second, "version length")
+        with pytest.raises(CommandError, match="loading its objects failed"):
+            run_copy()
+
+
+@pytest.mark.parametrize("method", ["undoLog", "record_iternext"])
+def test_packed_transactions_count_as_checked_only_with_the_undo_log_and_the_index(method, monkeypatch):
+    write_history(FILE, "1p: 0")
+    monkeypatch.setattr(FileStorage, method, mock.Mock(side_effect=UndoError("mock failure")))
+    with serve():
+        (note,) = run_copy()
+    assert "of 1 transaction" in note
 
 
 def test_verify_finds_what_an_earlier_copy_has_missed(rng):
