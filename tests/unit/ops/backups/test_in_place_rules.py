@@ -1,15 +1,18 @@
 """When an in-place restore holds the writers, and what it plans to write. Mocks replace the cluster."""
 
+from itertools import islice
 from types import SimpleNamespace
 from unittest.mock import MagicMock, Mock
 
 import pytest
+from persistent.mapping import PersistentMapping
 from raftstorage.client.backup.archive import Archive
 from raftstorage.client.backup.segment import PackEvent, Revision
 from raftstorage.client.backup.stores import BackupError, Missing
 from raftstorage.client.cluster import Call
 from raftstorage.client.cluster.calls import gc_marker
 from raftstorage.client.errors import RequestRefused
+from raftstorage.client.zodb.pickles import dumps
 from raftstorage.ops.backups import in_place, in_place_plan
 from raftstorage.ops.backups.backup_set import RestorePoint
 from raftstorage.ops.backups.in_place_plan import PlanOutdated, RestorePlan
@@ -17,7 +20,14 @@ from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.epochs import Ancestry
 
 from tests.unit.ops.backups.mocks import MockClock, attempt, mock_names
-from tests.unit.ops.backups.segments import make_archive, tid, update_manifest, write_items
+from tests.unit.ops.backups.segments import (
+    add_segment,
+    make_archive,
+    store_blob,
+    tid,
+    update_manifest,
+    write_items,
+)
 
 COMMITTED = tid(9)
 
@@ -51,6 +61,11 @@ def test_writers_are_held_once_the_backlog_is_small_and_until_they_have_drained(
     assert world.clock.pauses == [in_place.DRAIN_POLL_SECONDS] and world.target.wait_for_replicas.called
 
 
+def test_a_restore_may_have_as_many_databases_as_a_transaction(world, monkeypatch):
+    monkeypatch.setattr(in_place, "MAX_JOINT_PARTICIPANTS", 1)
+    assert restore(world) == COMMITTED
+
+
 @pytest.mark.parametrize(("reason", "expected"), [(pb.READ_ONLY, BackupError), (pb.INVALID, None)])
 def test_a_missing_role_is_reported_before_the_work(world, reason, expected):
     world.target.call_leader.side_effect = refuse(reason)
@@ -67,6 +82,7 @@ OBJECTS = {
     "changed back": ({2: b"a"}, (b"a", 4)),
     "removed": ({1: b"ddd"}, None),
     "deleted before": ({1: b"a", 2: None}, (b"a", 3)),
+    "still deleted": ({1: b"a", 2: None}, None),
     "collected before": ({1: b"a"}, None),
     "collected and stored again": ({1: b"a", 2: b"eeee"}, None),
     "created last": ({}, (b"a", 4)),
@@ -118,7 +134,57 @@ def test_a_plan_writes_the_objects_that_existed_and_differ_now(plan):
     plan.target.read_point.return_value = tid(6)
     assert plan.catch_up() == 2
     assert list_written(plan) == expected | {OIDS["unchanged"]: b"a", OIDS["changed back"]: b"a"}
-    assert (plan.last_tid, plan.newer_objects) == (tid(6), 4)
+    assert (plan.last_tid, plan.newer_objects) == (tid(6), 5)
+
+
+def test_a_plan_writes_the_saved_objects_after_the_last_current_object(plan):
+    del plan.target.read().current.records[2:]
+    plan.compare()
+    missing = "changed", "changed back", "removed", "collected and stored again"
+    assert set(list_written(plan)) == {OIDS[key] for key in missing}
+
+
+def test_an_unchanged_blob_is_not_written(plan, tmp_path):
+    archive = make_archive(tmp_path / "with-blob")
+    add_segment(archive, [[Revision(OIDS["unchanged"], b"a", blob=store_blob(archive, b"blob"))]])
+    (unchanged := RestorePlan(RestorePoint("1", archive, tid(1)), plan.target)).compare()
+    assert unchanged.objects == 0
+
+
+def test_a_comparison_that_continues_in_a_replacement_repeats_no_object(plan, monkeypatch):
+    read_entries = in_place_plan.entries_by_object
+
+    def lose_segment(*arguments):
+        yield from islice(read_entries(*arguments), 2)
+        monkeypatch.setattr(in_place_plan, "entries_by_object", read_entries)
+        raise Missing("mock of a merge")
+
+    monkeypatch.setattr(in_place_plan, "entries_by_object", lose_segment)
+    plan.source.archive.was_replaced = Mock(return_value=True)
+    plan.compare()
+    assert plan.objects == len(list_written(plan)) == 3
+
+
+MAPPING = dumps(PersistentMapping) + dumps({"data": {}})
+MARKED = gc_marker.add_mark(MAPPING)
+
+
+@pytest.mark.parametrize(
+    ("saved", "expected"),
+    [(MAPPING, MARKED), (MARKED, MARKED), (b"encrypted", b"encrypted")],
+    ids=["plain", "marked", "opaque"],
+)
+def test_a_mark_that_is_newer_than_the_backup_stays_in_the_root_alone(
+    plan, tmp_path, monkeypatch, saved, expected
+):
+    archive = make_archive(tmp_path / "unmarked", keeps_garbage=False)
+    add_segment(archive, [[Revision(tid(0), saved), Revision(tid(1), MAPPING)]])
+    monkeypatch.setattr(gc_marker, "is_or_was_marked", lambda _: True)
+    plan.target.limits.max_record_bytes = 1 << 10
+    del plan.target.read().current.records[:]
+    (marked := RestorePlan(RestorePoint("1", archive, tid(1)), plan.target)).compare()
+    assert list_written(plan) == {tid(0): expected, tid(1): MAPPING}
+    assert "persistent.mapping.PersistentMapping" in marked.classes
 
 
 @pytest.mark.parametrize("excess", [0, 1])

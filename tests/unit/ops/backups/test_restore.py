@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import itertools
 import os
 import shlex
@@ -18,6 +19,7 @@ from raftstorage.client import Blob
 from raftstorage.client import open as open_database
 from raftstorage.client.backup.archive import Archive
 from raftstorage.client.backup.locations import open_store
+from raftstorage.client.backup.segment import PackEvent, Revision
 from raftstorage.client.backup.stores import BackupError
 from raftstorage.client.locks import FileLock
 from raftstorage.ops.backups.restore import LOCK, WORK_PREFIX, build_directory, restore_into, run_test_restore
@@ -27,6 +29,7 @@ from typer.testing import CliRunner
 from ZODB.POSException import StorageError
 
 from tests.unit.ops.backups.runs import run_cli
+from tests.unit.ops.backups.segments import make_archive, tid, update_manifest, write_items
 
 pytestmark = pytest.mark.integration
 
@@ -207,7 +210,16 @@ def test_command_repeats_a_restore_that_was_killed_while_moving(backup, target):
 
 @pytest.mark.parametrize(
     "state",
-    ["finished", "lost identity", "both identities", "other identity", "other log", "other file", "locked"],
+    [
+        "finished",
+        "lost identity",
+        "both identities",
+        "other identity",
+        "other log",
+        "other file",
+        "empty file",
+        "locked",
+    ],
 )
 def test_only_the_entries_of_an_unfinished_restore_are_replaced(target, state):
     kill_restore(target, len(ENTRIES) - (state not in ("finished", "lost identity")))
@@ -218,6 +230,9 @@ def test_only_the_entries_of_an_unfinished_restore_are_replaced(target, state):
         (target / "node.json").hardlink_to(next(target.glob(".*/node/node.json")))
     elif state == "other log":
         shutil.copytree((target / "log").rename(target.with_name("moved")), target / "log")
+    elif state == "empty file":
+        shutil.rmtree(target / "db")
+        (target / "db").touch()
     elif state in ("other identity", "other file"):
         (target / ("node.json" if state == "other identity" else "notes")).touch()
     before = set(target.glob("[!.]*")), set(target.glob("[!.]*/*"))
@@ -230,8 +245,44 @@ def test_only_the_entries_of_an_unfinished_restore_are_replaced(target, state):
         assert (target / "log/data").read_text() == "repeated"
 
 
-def test_a_directory_of_the_user_is_not_taken_for_a_work_directory(target):
-    (file := target.with_name(f".{target.name}-old") / "moves.json").parent.mkdir()
+def test_a_node_that_ran_just_before_the_moves_are_undone_keeps_its_files(target, monkeypatch):
+    def run_mock_node_first(path, acquire=FileLock.try_acquire):
+        if path == target / "lock":
+            (target / "log/data").write_text("committed")
+        return acquire(path)
+
+    kill_restore(target, len(ENTRIES) - 1)
+    monkeypatch.setattr(FileLock, "try_acquire", run_mock_node_first)
+    with pytest.raises(BackupError, match="not empty"):
+        build_mock_node(target, "repeated")
+    assert (target / "log/data").read_text() == "committed"
+
+
+def test_the_moves_are_undone_durably_before_their_record_is_deleted(target, monkeypatch):
+    kill_restore(target, len(ENTRIES) - 1)
+    (record,), synced = target.glob(f"{WORK_PREFIX}*/*.json"), []
+
+    def mock_sync(directory):
+        if directory == target and record.exists():
+            synced.append(list(target.glob("[!.]*")))
+
+    monkeypatch.setattr("raftstorage.ops.backups.restore.sync_directory", mock_sync)
+    build_mock_node(target, "repeated")
+    assert [] in synced
+
+
+def test_a_work_directory_beside_the_target_has_moved_nothing_into_the_parent(target):
+    kill_restore(target, 0)
+    next(target.glob(f"{WORK_PREFIX}*")).rename(target.with_name(".target-killed"))
+    shutil.rmtree(target)
+    (file := target.with_name("lock")).touch()
+    build_mock_node(target, "repeated")
+    assert set(target.parent.iterdir()) == {file, target}
+
+
+@pytest.mark.parametrize("name", [".target-old/moves.json", f"rescued/{LOCK}"])
+def test_a_directory_of_the_user_is_not_taken_for_a_work_directory(target, name):
+    (file := target.parent / name).parent.mkdir()
     file.write_text("{}")
     build_mock_node(target, "restored")
     assert file.exists()
@@ -250,6 +301,21 @@ def test_a_test_restore_fails_if_the_last_transaction_is_missing(backup, monkeyp
     monkeypatch.setattr("raftstorage.ops.backups.restore.restore_into", restore_too_little)
     with pytest.raises(BackupError, match="but the restored database ends with"):
         run_test_restore(Archive(open_store(backup)))
+
+
+def test_the_checksum_of_the_last_segment_is_verified(tmp_path, target):
+    archive = make_archive(tmp_path / "backup", 1)
+    update_manifest(archive, parts=[dataclasses.replace(archive.manifest.parts[0], sha256="0" * 64)])
+    with pytest.raises(BackupError, match="checksum"):
+        restore(archive.store.name, target)
+    assert list(target.iterdir()) == []
+
+
+def test_a_pack_to_a_time_between_two_transactions_is_skipped(tmp_path, target):
+    archive = make_archive(tmp_path / "backup")
+    items = [1, Revision(tid(0), b"a"), PackEvent(tid(2), False), 3, Revision(tid(0), b"b")]
+    update_manifest(archive, parts=[write_items(archive, 0, 3, items)])
+    assert restore_into(archive, tid(3), target) == tid(3)
 
 
 def test_work_directory_of_another_restore(backup, target):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from contextlib import closing, nullcontext
 from dataclasses import replace
+from unittest.mock import Mock, patch
 
 import pytest
 from raftstorage.client import ClientStorage
@@ -14,6 +15,8 @@ from raftstorage.client.backup.manifest import NoSuchMoment
 from raftstorage.client.backup.storage import BackupStorage
 from raftstorage.client.backup.stores import BackupError
 from raftstorage.client.cluster.calls import admin, gc_marker
+from raftstorage.client.cluster.calls.filling import read_fill_state
+from raftstorage.client.cluster.calls.times import read_storage_periods
 from raftstorage.client.objects.change_feed import ChangeFeed, ChangesLost
 from raftstorage.ops.backups.backup_set import RestorePoint
 from raftstorage.ops.backups.cluster_restore import restore_database
@@ -23,9 +26,11 @@ from raftstorage.ops.backups.single import list_points
 from raftstorage.ops.backups.writer import back_up
 from raftstorage.ops.sites.replicator import Replicator
 from raftstorage.ops.sites.sources import BackupSource
+from raftstorage.proto.periods import WrongPeriod
 from raftstorage.proto.tids import Z64, next_tid
 from ZODB.Connection import TransactionMetaData
 
+from tests.unit.ops.backups.segments import make_archive, tid
 from tests.unit.ops.transfer.files import run_export, run_import
 
 pytestmark = pytest.mark.integration
@@ -76,6 +81,39 @@ def test_a_restore_takes_the_latest_mark(db, archive, target, how):
     assert gc_marker.has_mark(target.cluster) == (how != "not at all")
     assert gc_marker.is_marked(target.cluster) == (how != "not at all")  # all that older clients see
     assert len(list(target.iterator(next_tid(before)))) == (how != "not at all")
+
+
+@pytest.mark.parametrize("kind", ["older nodes", "marked target"])
+def test_the_root_is_marked_if_only_the_backup_or_the_target_has_the_mark(db, archive, target, monkeypatch, kind):
+    gc_marker.store_mark(target.cluster if kind == "marked target" else db.storage.cluster)
+    back_up(archive, db.storage.cluster)
+    if kind == "older nodes":
+        monkeypatch.setattr(gc_marker, "store_mark", Mock(return_value=False))
+    restore(archive, archive.manifest.last, target)
+    assert gc_marker.is_marked(target.cluster)
+
+
+def interrupt_restore(archive, point, target):
+    """Restore all transactions, and take none of the later steps."""
+    with (
+        patch("raftstorage.ops.backups.restore.copy_periods", side_effect=KeyboardInterrupt),
+        pytest.raises(KeyboardInterrupt),
+    ):
+        restore(archive, point, target)
+
+
+def test_a_restore_that_resumes_after_its_last_transaction_copies_the_wrong_periods(tmp_path, target):
+    archive = make_archive(tmp_path / "backup", 2, wrong_periods=(WrongPeriod(tid(1), tid(2)),))
+    interrupt_restore(archive, tid(2), target)
+    restore(archive, tid(2), target)
+    assert any(each.start <= tid(1) < each.end for each in read_storage_periods(target))
+
+
+def test_a_restore_does_not_end_an_unfinished_restore_that_has_overtaken_it(tmp_path, target):
+    archive = make_archive(tmp_path / "backup", 2)
+    overtake = nullcontext(lambda *_: interrupt_restore(archive, tid(2), target))
+    restore_database(RestorePoint("1", archive, tid(1)), target.cluster, lambda _: overtake)
+    assert read_fill_state(target.cluster).is_filling
 
 
 def test_a_restore_does_not_continue_after_it_has_marked_the_root(db, archive, target):
@@ -140,7 +178,7 @@ def test_a_repeated_import_keeps_earlier_history(db, archive, tmp_path, current_
     back_up(archive, db.storage.cluster)
     run_import(f"backup:{tmp_path}/backup", address, current_only=current_only)
     with closing(ClientStorage(address)) as storage:
-        assert [storage.loadAt(Z64, tid)[1] for tid in (*kept, last)] == [*kept, last]
+        assert [storage.loadAt(Z64, each)[1] for each in (*kept, last)] == [*kept, last]
         assert storage.loadBefore(Z64, next_tid(lost)) is None
         with pytest.raises(ChangesLost), ChangeFeed(storage, kept[-1], is_tid=True, waits=False) as feed:
             list(feed)

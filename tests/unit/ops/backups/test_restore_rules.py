@@ -4,6 +4,7 @@ from contextlib import nullcontext
 from unittest.mock import MagicMock, Mock, call
 
 import pytest
+from raftstorage.client.backup.archive import Archive
 from raftstorage.client.backup.damage import collect_damage
 from raftstorage.client.backup.segment import PackEvent, Revision, TransactionHeader
 from raftstorage.client.backup.stores import BackupError
@@ -13,13 +14,21 @@ from raftstorage.client.storage.errors import InvalidRequest
 from raftstorage.ops.backups import cluster_restore, restore, restore_targets
 from raftstorage.ops.backups.backup_set import RestorePoint
 from raftstorage.ops.backups.cluster_restore import DatabasesRefused
+from raftstorage.ops.backups.gc_mark import has_backup_mark
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.admin_pb2 import DatabaseStatus
 from raftstorage.proto.epochs import Ancestry
 from raftstorage.proto.tids import Z64
 
 from tests.unit.ops.backups.mocks import attempt, mock_names
-from tests.unit.ops.backups.segments import make_archive, store_blob, tid, update_manifest, write_items
+from tests.unit.ops.backups.segments import (
+    add_segment,
+    make_archive,
+    store_blob,
+    tid,
+    update_manifest,
+    write_items,
+)
 
 pytestmark = pytest.mark.usefixtures("ignore_earlier_threads")
 
@@ -34,7 +43,7 @@ def archive(tmp_path):
         items = []
         for number in (after + 1, after + 2):
             items += [number, *(Revision(tid(oid), data) for oid, data in SAVED[number].items())]
-        parts.append(write_items(archive, after, after + 2, items))
+        parts.append(write_items(archive, after, after + 2, [*items, PackEvent(tid(1), False)]))
     update_manifest(archive, parts=parts)
     return archive
 
@@ -78,6 +87,20 @@ def test_the_target_must_have_every_record_that_no_pack_has_made_obsolete(
     assert mocks.begin_filling.called == mocks.restore_transactions.called == (is_complete or not is_resumed)
     assert all(each.args[-1] == tid(3 * is_resumed) for each in mocks.restore_transactions.mock_calls)
     mocks.TransactionReader().pages.assert_called_once_with(tid(1), tid(3), only_oids=not packed)
+
+
+@pytest.mark.parametrize(
+    ("last", "ancestry"),
+    [(4, Ancestry.ANCESTOR), *((3, each) for each in Ancestry if each is not Ancestry.ANCESTOR)],
+)
+def test_a_target_that_is_beyond_the_point_or_has_another_history_is_refused(archive, mocks, last, ancestry):
+    transactions = [{"tid": tid(n), "records": [{"oid": tid(oid)} for oid in SAVED[n]]} for n in SAVED]
+    mocks.TransactionReader().pages.return_value = [pb.Transactions(transactions=transactions[:last])]
+    mocks.SnapshotReader().last_pack_tid.return_value = Z64
+    mocks.find_last_restored.return_value, mocks.compare.return_value = tid(last), ancestry
+    with pytest.raises(BackupError, match="other data"):
+        cluster_restore.restore_database(RestorePoint("1", archive, tid(3)), Mock(), MagicMock())
+    assert not mocks.begin_filling.called
 
 
 @pytest.mark.parametrize(
@@ -153,6 +176,24 @@ def test_a_restore_that_cannot_skip_the_later_oids_says_so(
     assert error is outcome or (outcome in caplog.text and bool(outcome) == bool(caplog.records))
     assert (skip_oids.call_args.args[0], bool(damage)) == (first_free, bool(lost))
     assert target.call_leader.called == is_supported
+
+
+@pytest.mark.parametrize(("has_manifest", "first_free"), [(True, 8), (False, 4)])
+def test_the_oids_that_were_saved_during_the_restore_are_skipped_too(
+    archive, tmp_path, monkeypatch, has_manifest, first_free
+):
+    add_segment(Archive(archive.store), [[Revision(tid(7), b"later")]])
+    if not has_manifest:
+        for path in tmp_path.glob("BACKUP-*"):
+            path.unlink()
+    monkeypatch.setattr(restore, "skip_oids", skip_oids := Mock(return_value=99))
+    restore.skip_issued_oids(archive, Mock())
+    assert skip_oids.call_args.args[0] == first_free
+
+
+def test_a_deleted_root_has_no_mark(archive):
+    add_segment(archive, [[Revision(Z64, None)]])
+    assert not has_backup_mark(archive)
 
 
 def test_unread_records_are_skipped_and_packs_keep_their_place():

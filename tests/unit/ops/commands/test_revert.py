@@ -1,13 +1,23 @@
 """What `raftstorage revert` overwrites, and the targets that it refuses."""
 
+from contextlib import closing, nullcontext
+from unittest.mock import Mock
+
 import pytest
 from persistent.mapping import PersistentMapping
+from raftstorage.client import BackupStorage
 from raftstorage.client import open as open_database
+from raftstorage.client.backup.segment import Revision
 from raftstorage.client.collections import Collection
+from raftstorage.ops.backups import revert_source
+from raftstorage.ops.output.errors import CommandError
+from raftstorage.proto.epochs import Ancestry
 from raftstorage.proto.tids import format_tid_time
 
 from tests.support.ledger import run
 from tests.unit.node.databases import write
+from tests.unit.ops.backups.mocks import mock_names
+from tests.unit.ops.backups.segments import add_segment, make_archive, tid
 
 pytestmark = pytest.mark.integration
 
@@ -116,3 +126,43 @@ def test_a_revert_that_would_break_a_foreign_key_is_refused(db, db_address):
     before = db.storage.lastTransaction()
     assert "refer to it through .folder" in run("revert", "folders", "--at", at, "--cluster", db_address, status=1)
     assert db.storage.cluster.read_point() == before
+
+
+ROOT, PAGE, OTHER = map(tid, range(3))
+COMMON = {OTHER: b"a"}
+REUSED = [COMMON, {PAGE: b"b"}], [COMMON, {PAGE: b"c"}]
+#: The transactions of the backup and of the database, whose tids count from 1, the circumstances, and the refusal.
+DIVERGED_HISTORIES = {
+    "older object": ([COMMON | {PAGE: b"a"}, {PAGE: b"b"}], [COMMON, {PAGE: b"c"}], {"packed": 2}, ""),
+    "root": ([COMMON, {ROOT: b"b"}], [COMMON, {ROOT: b"c"}], {"packed": 2}, ""),
+    "same first revision": ([COMMON, {PAGE: b"a"}, {OTHER: b"b"}], [COMMON, {PAGE: b"a"}], {}, ""),
+    "reused, forced": (*REUSED, {"packed": 1, "force": True}, "another object"),
+    "maybe reused": (*REUSED, {"packed": 2}, "another object"),
+    "maybe reused, forced": (*REUSED, {"packed": 2, "force": True}, ""),
+    "equal tids": ([{PAGE: b"a"}], [{PAGE: b"b"}], {}, "another database"),
+    "equal tids, forced": ([{PAGE: b"a"}], [{PAGE: b"b"}], {"force": True}, ""),
+    "joint commit": ([COMMON], [COMMON], {"is_separate": True}, "another database"),
+}
+
+
+@pytest.mark.parametrize("case", DIVERGED_HISTORIES)
+def test_a_diverged_backup_needs_proof_of_identity_and_force_accepts_only_doubt(tmp_path, monkeypatch, case):
+    """A second backup is the mock of the database."""
+    saved, current, given, refusal = DIVERGED_HISTORIES[case]
+    for name, history in ("saved", saved), ("current", current):
+        revisions = [[Revision(*record) for record in each.items()] for each in history]
+        add_segment(make_archive(tmp_path / name), revisions)
+    mocks = mock_names(monkeypatch, revert_source, "read_position compare_restore_point was_committed_separately")
+    mocks.compare_restore_point.return_value = Ancestry.DIVERGED
+    mocks.was_committed_separately.return_value = "is_separate" in given
+    monkeypatch.setattr(revert_source, "MAX_COMPARED_RECORDS", 1)
+    with (
+        closing(BackupStorage(f"{tmp_path}/current")) as storage,
+        pytest.raises(CommandError, match=refusal) if refusal else nullcontext(),
+    ):
+        storage.cluster = Mock(**{"limits.packed": tid(given.get("packed", 0))})
+        source = revert_source.RevertSource(
+            f"{tmp_path}/saved", tid(len(saved)).hex(), storage, force="force" in given
+        )
+        with closing(source.backup):
+            source.check_identity([ROOT, PAGE])
