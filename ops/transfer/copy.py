@@ -18,7 +18,6 @@ from pathlib import Path
 from typing import Any
 
 from raftstorage.client.storage.blob_staging import may_have_blob
-from raftstorage.client.storage.commit.gaps import PACKED_STATUSES
 from raftstorage.ops.backups.backup_set import is_backup_set
 from raftstorage.ops.backups.restore import skip_issued_oids
 from raftstorage.ops.oid_map import OidMap
@@ -110,6 +109,8 @@ class CopyResult:
     findings: Findings = field(default_factory=Findings)
     #: See `Receipt`.
     lacks_garbage: bool = False
+    #: See `Receipt`.
+    has_beginning: bool | None = True
     #: The ranges of the source file that this run or an earlier one has skipped.
     corruptions: list[Corruption] = field(default_factory=list)
 
@@ -176,13 +177,11 @@ def copy(
         outcome.notes += check.notes
         outcome.findings = check.findings
         outcome.lacks_garbage = check.lacks_garbage
-        if since == Z64 and _is_missing_beginning(source, target, outcome.resumed_after):
-            raise CommandError(
-                f"{target.name} is missing the first transactions of {source.name}, as after an export with "
-                "--since: use the same option again, or export to a new file. Nothing was written",
-                2,
-            )
+        outcome.has_beginning = check.has_beginning
         _report_earlier_problems(source, check, since, outcome, verify=bool(verify))
+    elif since != Z64:
+        first = next(source.transactions(Z64, outcome.last), None)
+        outcome.has_beginning = first is None or since <= first.tid
     start = max(next_tid(outcome.resumed_after), since)
     target.sync_existing_files(may_be_interrupted=may_be_interrupted)
     if target.receipt_file is not None:
@@ -223,8 +222,6 @@ def copy(
             f"{source.name} holds several databases, and only the default database was copied. For another "
             "database, use `raftstorage restore --storage NAME`"
         )
-    if since != Z64 and _find_late_start_status(source, target, outcome.last) in PACKED_STATUSES:
-        outcome.lacks_garbage = True  # only a full comparison can distinguish this target from a packed copy
     _save_receipt(target if cluster is source else source, position, copied_at, outcome)
     return outcome
 
@@ -286,7 +283,8 @@ def _save_receipt(other: Endpoint, before: Position, after: Position, outcome: C
         last, end = other.last_tid() if other.receipt_file.is_data_file else after.last_tid, other.end_offset()
         corruptions = [each for each in outcome.corruptions if each.offset < end]  # the next run reads the rest
         findings = None if outcome.findings.unlisted_blobs else outcome.findings
-        receipt = Receipt(after.at(last, after.pack_steps), findings, outcome.lacks_garbage, corruptions)
+        position = after.at(last, after.pack_steps)
+        receipt = Receipt(position, findings, outcome.lacks_garbage, corruptions, outcome.has_beginning)
         other.receipt_file.save(receipt, end)
 
 
@@ -386,18 +384,6 @@ class _CheckedTransactions:
         copied.blobs += counts.blobs
         copied.bytes += counts.bytes
         return counts.bytes
-
-
-def _is_missing_beginning(source: Endpoint, target: Endpoint, target_tid: bytes) -> bool:
-    """Return whether the target's first transaction is later than the source's, and a pack does not explain it."""
-    is_later = _find_late_start_status(source, target, target_tid) not in (None, *PACKED_STATUSES)
-    return is_later and target.keeps_history and target.packed_tid() == Z64
-
-
-def _find_late_start_status(source: Endpoint, target: Endpoint, target_tid: bytes) -> str | bytes | None:
-    """Return the status of the target's first transaction if the source has an earlier one, or else None."""
-    mine, theirs = (next(side.transactions(Z64, target_tid), None) for side in (source, target))
-    return theirs.status if mine is not None and theirs is not None and mine.tid < theirs.tid else None
 
 
 def _verify(source: Endpoint, target: Endpoint, start: bytes, outcome: CopyResult, current_only: bool) -> None:

@@ -26,17 +26,20 @@ class Receipt(NamedTuple):
     the source now has other settings, with which it may have other blobs.
 
     `lacks_garbage` means that the target had collected objects that the source still had. An undo or a restore in
-    the source can make them reachable again, so the next run must compare in full. It is also set if `--since`
-    has left out packed transactions.
+    the source can make them reachable again, so the next run must compare in full.
 
     `corruptions` lists the ranges of the file that imports have skipped. It is None if an older release wrote the
     receipt.
+
+    `has_beginning` is False if `--since` has left out the source's first transactions. It is None if that is
+    unknown, as in the receipt of an older release.
     """
 
     position: Position
     findings: Findings | None
     lacks_garbage: bool = False
     corruptions: Sequence[Corruption] | None = None
+    has_beginning: bool | None = None
 
 
 class ReceiptFile:
@@ -69,7 +72,9 @@ class ReceiptFile:
                 findings = _decode_findings(fields) if fields.get("settings") == self._settings else None
                 ranges = fields.get("corruptions")
                 corruptions = None if ranges is None else [Corruption(*each) for each in ranges]
-                return Receipt(position, findings, fields["lacks_garbage"], corruptions)
+                return Receipt(
+                    position, findings, fields["lacks_garbage"], corruptions, fields.get("has_beginning")
+                )
         return None
 
     def remove_if_invalid(self) -> None:
@@ -85,8 +90,9 @@ class ReceiptFile:
 
     def save(self, receipt: Receipt, end: int) -> None:
         """Store the receipt if possible. Its last transaction ends at the offset `end`."""
-        fields = {
+        fields: dict[str, Any] = {
             "end": end,
+            "has_beginning": receipt.has_beginning,
             "lacks_garbage": receipt.lacks_garbage,
             "position": receipt.position.to_message().SerializeToString().hex(),
         }

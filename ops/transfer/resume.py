@@ -25,7 +25,7 @@ from raftstorage.proto.epochs import NO_POSITION, Ancestry, Position, Presence, 
 from raftstorage.proto.epochs import compare as compare_positions
 from raftstorage.proto.tids import MAX_TID, Z64, next_tid
 
-from .compare import DatabasesDiffer, Side, compare
+from .compare import Counts, DatabasesDiffer, Side, compare
 from .datafs_reader import Corruption
 from .endpoints import ClusterEndpoint, Endpoint, last_records, may_be_truncated
 from .findings import Findings, RevisionId
@@ -47,6 +47,7 @@ class ResumeCheck:
         findings: The findings of earlier runs that still hold.
         lacks_garbage: Whether the target has collected objects that the source still has.
         corruptions: The ranges of a Data.fs that earlier runs have skipped, or None if no receipt lists them.
+        has_beginning: See `Receipt`.
         has_receipt: Whether a receipt shows that the run that wrote the last transaction has finished.
     """
 
@@ -63,6 +64,7 @@ class ResumeCheck:
         self.notes: list[str] = []
         self.findings = Findings()
         self.lacks_garbage = False
+        self.has_beginning: bool | None = None
         self.has_receipt = False
         self.corruptions: Sequence[Corruption] | None = None
 
@@ -82,21 +84,26 @@ class ResumeCheck:
         is_proven = proof is not None and self._is_proven_by(proof)
         if proof is not None:
             self.corruptions = proof.corruptions
+            self.has_beginning = proof.has_beginning if self._is_export else None
         first = next(target.transactions(Z64, tid), None)  # a pack may have removed every transaction
         samples = () if first is None else ((first.tid, first.tid), (_find_overlap_start(target, tid), tid))
-        equal = sum(self._compare(start, stop) for start, stop in samples)
+        equal = sum(self._compare(start, stop).transactions for start, stop in samples)
         is_writable = self._receipt_file is not None and self._receipt_file.is_writable
         lacks_proof = proof is None and expects_proof and is_writable
         is_proven = is_proven or (not lacks_proof and self._is_proven_by_last_transaction())
         if proof is not None and self._may_lack_garbage(proof):
             is_proven = False
-        if not is_proven:
+        starts_late = since == Z64 and self._has_earlier_transaction(first)
+        lacks_beginning = starts_late and (self.has_beginning is False or not self._may_be_packed(first))
+        # Only a full comparison can distinguish a packed copy from an export with --since in packed history.
+        may_lack_beginning = starts_late and not lacks_beginning and self._is_export and self.has_beginning is None
+        if may_lack_beginning or not is_proven:
             with track_bytes("comparing with the earlier copy", target.size()) as advance:
                 if equal or _has_common_tid(*(side.scan(advance, Z64, tid) for side in (source, target))):
-                    has_beginning = _is_packed(first) and since == Z64
-                    self._compare(Z64 if first is None or has_beginning else first.tid, tid, advance)
+                    is_whole = may_lack_beginning or (_is_packed(first) and since == Z64)
+                    counts = self._compare(Z64 if first is None or is_whole else first.tid, tid, advance)
                 elif same_database:
-                    self._compare(Z64, tid, advance)
+                    counts = self._compare(Z64, tid, advance)
                 else:
                     raise CommandError(
                         f"{target.name} is not empty, and has no transaction in common with {source.name}. "
@@ -104,7 +111,29 @@ class ResumeCheck:
                         "their common transactions, use --same-database",
                         2,
                     )
+            if may_lack_beginning and counts.unexplained:
+                self.notes.append(
+                    f"cannot check that {target.name} is complete, because some records are unreadable (they may "
+                    "be encrypted). If it was started with --since, export to a new file"
+                )
+        if lacks_beginning:
+            raise CommandError(
+                f"{target.name} is missing the first transactions of {source.name}, as after an export with "
+                "--since: use the same option again, or export to a new file. Nothing was written",
+                2,
+            )
+        if since == Z64:
+            self.has_beginning = True
         self._recover_findings(receipt if is_proven and not self._is_export else None)
+
+    def _has_earlier_transaction(self, first: Any) -> bool:
+        """Return whether the source has a transaction before `first`, the target's first transaction."""
+        original = next(self._source.transactions(Z64, self._tid), None)
+        return first is not None and original is not None and original.tid < first.tid
+
+    def _may_be_packed(self, first: Any) -> bool:
+        """Return whether a pack or `--current` can explain why the target only starts with `first`."""
+        return _is_packed(first) or not self._target.keeps_history or self._target.packed_tid() != Z64
 
     # ---- proofs ----------------------------------------------------------------------------------------
 
@@ -153,8 +182,8 @@ class ResumeCheck:
     def _find_in_source(self, tid: bytes) -> Presence:
         return find_in_cluster(self._source.storage.cluster, tid)
 
-    def _compare(self, start: bytes, stop: bytes, progress: Callable[[int], object] | None = None) -> int:
-        """Compare the records from `start` to `stop`, and count the common transactions.
+    def _compare(self, start: bytes, stop: bytes, progress: Callable[[int], object] | None = None) -> Counts:
+        """Compare the records from `start` to `stop`, and count what both sides have.
 
         Only the full comparison has `progress`. It also checks the records that `--current` has left out.
         """
@@ -169,7 +198,7 @@ class ResumeCheck:
         )
         source_side = Side(source, source.transactions(start, stop))
         try:
-            return compare(source_side, target_side, progress, with_blobs=False).transactions
+            return compare(source_side, target_side, progress, with_blobs=False)
         except DatabasesDiffer as error:
             raise self._not_an_earlier_state(str(error)) from None
 

@@ -6,15 +6,12 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-from persistent.mapping import PersistentMapping
 from raftstorage.client import Blob
 from raftstorage.client import open as open_database
-from raftstorage.ops.output.errors import CommandError
 from raftstorage.proto.tids import next_tid
 from ZODB.FileStorage import FileStorage
 
 from tests.support.commands import run_command
-from tests.unit.ops.transfer.files import run_export
 from tests.unit.ops.transfer.histories import copy_between, make_tid, write_history
 
 pytestmark = pytest.mark.integration
@@ -52,22 +49,6 @@ def test_since_exports_only_later_transactions_with_blobs_and_undone_data(tmp_pa
         assert b"first" in found[own[0]][0].data
         (blob,) = (record for record in found[own[1]] if b"ZODB.blob\nBlob\nq\x00.\x80" in record.data)
         assert Path(only.loadBlob(blob.oid, own[1])).read_bytes() == b"blob"
-
-
-@pytest.mark.parametrize("is_packed", [False, True])
-def test_a_file_without_its_beginning_is_never_continued_as_a_whole_database(tmp_path, db_address, is_packed):
-    with open_database(db_address) as db:
-        db.run(lambda connection: connection.root().update(omitted=PersistentMapping()))
-        db.run(lambda connection: connection.root().update(exported=PersistentMapping()))
-        since = db.storage.lastTransaction()
-        if is_packed:
-            db.pack()
-    file = tmp_path / "only.fs"
-    for expected in (1, 0):
-        assert run_export(file, db_address, since=since).copied.transactions == expected
-    for current_only in (False, True):
-        with pytest.raises(CommandError, match="Nothing was written"):
-            run_export(file, db_address, current_only=current_only)
 
 
 def test_since_may_be_later_than_the_target_if_it_skips_no_transaction(tmp_path):

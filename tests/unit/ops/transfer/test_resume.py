@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import random
 import shutil
 from contextlib import closing, contextmanager
@@ -153,6 +154,50 @@ def test_copies_stay_incremental_until_the_other_storage_is_packed(tmp_path, db_
         db.pack()
     assert run_export(other, db_address).copied.transactions == 2
     assert len(full_comparisons) == (1 if kind == "path" else 2)  # only a receipt survives the cluster's pack
+
+
+def downgrade_receipt(file):
+    """Give the receipt the format of 0.9.0."""
+    path = file.with_suffix(".fs.position")
+    fields = json.loads(path.read_text())
+    del fields["has_beginning"]
+    path.write_text(json.dumps(fields))
+
+
+@pytest.mark.parametrize("is_older", [False, True])
+@pytest.mark.parametrize("history", ["1: 1; 2: 0>1", "1p: 1; 2p: 0>1", "1: 1; 2: 0>1; 3p: 2"])
+def test_a_file_from_since_is_continued_only_with_since(tmp_path, db_address, full_comparisons, history, is_older):
+    """The last history gives the file that 0.9.0 left if it continued with `--current`."""
+    run_import(write_history(tmp_path / "source.fs", history), db_address)
+    run_export(file := tmp_path / "Data.fs", db_address, since=make_tid(2))
+    if is_older:
+        downgrade_receipt(file)
+    run_export(file, db_address, since=make_tid(2))
+    assert not full_comparisons
+    for current_only in (False, True):
+        with pytest.raises(CommandError, match=r"missing the first transactions|cannot have removed"):
+            run_export(file, db_address, current_only=current_only)
+
+
+def test_unreadable_records_do_not_hide_that_a_file_is_from_since(tmp_path, db_address):
+    with mock.patch("tests.unit.ops.transfer.histories.pickle_references", return_value=b".encrypted"):
+        run_import(write_history(tmp_path / "source.fs", "1p: 1; 2p: 0>1"), db_address)
+    run_export(file := tmp_path / "Data.fs", db_address, since=make_tid(2))
+    with pytest.raises(CommandError, match="missing the first transactions"):
+        run_export(file, db_address)
+    downgrade_receipt(file)
+    assert any("started with --since" in note for note in run_export(file, db_address).notes)
+
+
+@pytest.mark.parametrize("is_older", [False, True])
+def test_a_whole_file_that_starts_late_stays_incremental(tmp_path, db_address, full_comparisons, is_older):
+    run_import(write_history(tmp_path / "source.fs", "1: 0; 2: 0>1 1"), db_address)
+    run_export(file := tmp_path / "Data.fs", db_address, current_only=True, since=make_tid(1))
+    if is_older:
+        downgrade_receipt(file)
+    for options in ({"current_only": True}, {"since": make_tid(2)}, {}):
+        run_export(file, db_address, **options)
+        assert len(full_comparisons) == is_older
 
 
 # FileStorage does not pack a file from `export --current`, because all its transactions have the packed status.
