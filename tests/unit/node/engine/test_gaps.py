@@ -42,6 +42,16 @@ def test_a_gap_needs_its_level_and_is_stored_in_a_format_that_older_releases_ref
     assert newer.state.gaps == (Gap(p64(10), p64(30)),) and newer.state.shared.format == EPOCHS_FORMAT
 
 
+def test_an_ordinary_commit_with_the_packed_status_opens_no_gap():
+    engine = MemoryEngine()
+    enable_databases(engine.databases, GAPS_LEVEL)
+    for base in (0, 10):  # the update takes the fast path
+        transaction = change(1, base=base)
+        transaction.status = b"p"
+        assert feed(engine, *commit(base + 10, transaction))[0].tid
+    assert not engine.state.gaps
+
+
 @pytest.mark.parametrize(
     ("oid", "before", "expected"),
     [

@@ -46,6 +46,7 @@ STATES = {
     "committed before another client's commit": (copied(20, 10) + FOREIGN, True),
     "packed": (copied(20, 10) + packed(20), True),
     "packed with another client's commit": (copied(20, 10) + FOREIGN + packed(25), False),
+    "packed before another client's commit": (copied(20, 10) + packed(20) + FOREIGN, False),
     "never proposed": ([], False),
     "its upload has expired": (copied(20, 10, "expired"), False),
     "its fragments break off": (copied(20, 10, "fragmented")[:1], False),
@@ -78,3 +79,7 @@ def test_a_refused_transaction_commits_once_its_predecessor_has(kind):
 def test_a_duplicate_is_answered_whatever_predecessor_it_names(kind):
     result = apply(start_copy(), *copied(30, 0, kind), *copied(30, 20, kind))[-1]
     assert (result.tid, result.is_duplicate) == (p64(30), True)
+
+
+def test_a_transaction_without_its_own_tid_needs_no_predecessor():
+    assert apply(start_copy(), *in_fragments(bytes(16), 30, pb.Transaction(predecessor=p64(20))))[0].tid

@@ -8,7 +8,7 @@ from __future__ import annotations
 import random
 
 import pytest
-from raftstorage.node.engine.types import ApplyResult
+from raftstorage.node.engine.types import ApplyResult, Conflict
 from raftstorage.proto import storage_pb2 as pb
 
 from tests.support.engine_commands import allocate, change, everything, feed, in_fragments, p64
@@ -61,6 +61,16 @@ def test_interleaved_commit_wins_a_conflict(early: bool) -> None:
     assert engine.fragments.has_orphans and engine.reader.current_serial(p64(2)) == p64(20)
     feed(engine, b"", b"", b"")
     assert not engine.fragments.has_orphans and len(list(engine.state.store.scan("records", b""))) == 1
+
+
+@pytest.mark.parametrize(("oid", "base"), [(1, p64(10)), (2, b"")], ids=["cached object", "new object"])
+def test_interleaved_conflict_names_the_serial_that_both_transactions_read(oid: int, base: bytes) -> None:
+    """The fast path would take the update of a cached object, and the large transaction would overwrite it."""
+    engine = MemoryEngine()
+    update = pb.Transaction(records=[{"oid": p64(oid), "base_serial": base}])
+    first, end = loose(A, 50, update, change(3))
+    outcome = feed(engine, small(C, 10, 1), first, *in_fragments(B, 20, update), end)[-1]
+    assert outcome.conflicts == (Conflict(p64(oid), p64(20), base or p64(0)),)
 
 
 @pytest.mark.parametrize(

@@ -222,6 +222,7 @@ def test_latest_transaction_without_its_original_id_is_recorded() -> None:
     assert (engine.site_role.lineage.origin, engine.site_role.lineage.without_ids) == ("h", p64(7))
     feed(engine, replicated_commit(8, 1), replicated_commit(9, 1, own_id=True))
     set_site_role(engine, open=pb.Open(takeover=b"t" * 16))
+    assert write(engine, 10).tid
     assert engine.site_role.lineage.without_ids == p64(8)
 
 
