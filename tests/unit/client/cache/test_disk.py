@@ -362,6 +362,7 @@ def test_a_replaced_file_is_rewritten_in_full(file: CacheFile, path: Path) -> No
     [
         "UPDATE record SET data = x'00' WHERE oid = 6",
         "UPDATE record SET serial = x'0000000000000004' WHERE oid = 2",
+        "UPDATE record SET serial = x'000000000000000564', data = substr(data, 2) WHERE oid = 2",  # same checksum
         "UPDATE record SET oid = 7 WHERE oid = 2",
         "DELETE FROM record WHERE oid = 6",
         "DELETE FROM meta WHERE name = 'known'",
@@ -500,6 +501,40 @@ def test_a_file_of_another_kind_is_left_alone(
     assert CacheFile.open(path) is None
     assert "is not a cache file" in caplog.text
     assert path.read_bytes() == before
+
+
+def test_the_journal_of_a_crashed_program_is_left_alone(tmp_path: Path) -> None:
+    with closing(sqlite3.connect(tmp_path / "running", isolation_level=None)) as database:
+        database.executescript("CREATE TABLE orders (n); PRAGMA journal_mode = WAL; INSERT INTO orders VALUES (1)")
+        files = {tmp_path / f"crashed{end}": (tmp_path / f"running{end}").read_bytes() for end in ("", "-wal")}
+    for each, data in files.items():
+        each.write_bytes(data)
+    assert CacheFile.open(tmp_path / "crashed") is None
+    assert {each: each.read_bytes() for each in files} == files
+
+
+OLDER_TABLES = "CREATE TABLE meta (name, value); CREATE TABLE record (oid, serial BLOB);"
+
+
+@pytest.mark.parametrize(
+    ("contents", "is_cache"),
+    [(bytes(100), True), ("VACUUM", True), (OLDER_TABLES, True), (f"{OLDER_TABLES} CREATE TABLE x (n)", False)],
+    ids=["zeros", "no tables", "older cache", "a further table"],
+)
+def test_a_file_without_the_application_id_is_used_only_if_nothing_is_lost(
+    path: Path, contents: bytes | str, is_cache: bool
+) -> None:
+    path.parent.mkdir()
+    if isinstance(contents, bytes):
+        path.write_bytes(contents)
+    else:
+        with closing(sqlite3.connect(path)) as database:
+            database.executescript(contents)
+    file = CacheFile.open(path)
+    assert (file is not None) is is_cache
+    if file is not None:
+        with closing(file):
+            assert file.save(filled(), "cluster")
 
 
 def test_a_cache_with_unreadable_tables_is_replaced(file: CacheFile, path: Path) -> None:

@@ -80,6 +80,15 @@ def test_a_response_from_a_lagging_replica_is_not_current() -> None:
     assert cache.load_before(B, t(21)) == Revision(b"else", t(5), None)
 
 
+def test_a_late_response_does_not_make_a_replaced_revision_current_again() -> None:
+    """One replica is ahead of the invalidations, and the other replica is not."""
+    cache = RecordCache()
+    cache.start(t(10))
+    cache.store(A, b"old", t(5), t(11), t(10))
+    cache.store(A, b"old", t(5), None, t(10))
+    assert cache.load_before(A, t(11)) == Revision(b"old", t(5), t(11))
+
+
 def test_a_response_older_than_the_tracked_changes_is_not_current() -> None:
     cache = RecordCache(max_tracked_changes=2)
     cache.start(t(10))
