@@ -76,6 +76,10 @@ class PowerCutModel:
             and self.has_durable_name(path.parent)
         )
 
+    def may_reappear(self, path):
+        """Return whether a cut may bring back a name that was deleted or renamed."""
+        return path.name in self._synced.get(path.parent.stat().st_ino, {})
+
     def find_losses(self, ignore=()):
         """Describe the files that a cut may lose now, except those matching a pattern in `ignore`."""
         paths = [path for path in self.root.rglob("*") if path.is_symlink() or path.is_file()]

@@ -2,6 +2,7 @@
 
 import errno
 import os
+import shutil
 from contextlib import closing
 from pathlib import Path
 from unittest import mock
@@ -16,6 +17,9 @@ from raftstorage.ops.local import LocalCluster
 from raftstorage.ops.tier import offloader
 from raftstorage.ops.tier.cluster import TierCluster
 from raftstorage.ops.tier.offloader import Offloader, Settings
+from raftstorage.ops.transfer.blob_directory import CLAIM_FILE, release_claim, write_claim
+from raftstorage.ops.transfer.datafs_writer import publish
+from raftstorage.ops.transfer.filestorage import prepare_target
 from raftstorage.proto.stores.directory import DirectoryStore
 from raftstorage.proto.util import files
 from ZODB.FileStorage import FileStorage
@@ -23,6 +27,7 @@ from ZODB.FileStorage import FileStorage
 from tests.support.blob_tier import Site, run
 from tests.support.in_process import start_nodes
 from tests.support.power_cuts import PowerCutModel
+from tests.unit.ops.transfer.histories import copy_between, write_history
 
 pytestmark = pytest.mark.integration
 
@@ -313,6 +318,46 @@ def test_repeated_export_syncs_only_its_file_and_name(disk, source, monkeypatch)
     disk.forget(disk.root, disk.root / "Data.fs")
     monkeypatch.setattr(os, "sync", mock.Mock(side_effect=AssertionError("a finished export needs no such sync")))
     run(*export)
+    assert disk.find_losses(ignore=REBUILT) == []
+
+
+def test_claim_of_a_blob_directory_begins_and_ends_durably(disk):
+    write_claim(disk.root, "Data.fs")
+    assert disk.find_losses() == []
+    release_claim(disk.root)
+    assert not disk.may_reappear(disk.root / CLAIM_FILE)
+
+
+def test_published_file_is_durable(disk):
+    (partial := disk.root / "Data.fs.part").write_bytes(b"unsynced")
+    publish(partial, disk.root / "Data.fs")
+    assert disk.find_losses() == []
+
+
+def test_erased_export_cannot_return_once_its_blobs_are_claimed(disk):
+    path, blobs, checks = disk.root / "data" / "Data.fs", disk.root / "blobs", {}
+    path.parent.mkdir()
+    prepare_target(path, blobs, create=True, is_own_blob_dir=True)
+    disk.sync_all()
+    disk.before_naming(lambda _, target: checks.setdefault(target.name, disk.may_reappear(path)))
+    prepare_target(path, blobs, create=True, is_own_blob_dir=True)
+    assert not checks[CLAIM_FILE]
+
+
+def test_export_syncs_a_blob_file_that_it_reuses(disk, source, tmp_path):
+    export = "export", disk.root / "Data.fs", "--blob-dir", disk.root / "blobs", "--from", source
+    run(*export)
+    add_blobs(source, tmp_path, 1)
+    run("export", tmp_path / "other.fs", "--blob-dir", tmp_path / "blobs", "--from", source)
+    newest = max(tmp_path.glob("blobs/**/*.blob"), key=lambda blob: blob.name).parent
+    shutil.copytree(newest, disk.root / newest.relative_to(tmp_path))
+    run(*export)
+    assert disk.find_losses(ignore=REBUILT) == []
+
+
+def test_export_without_blobs_syncs_the_name_of_an_existing_file(disk, tmp_path):
+    (disk.root / "Data.fs").touch()
+    copy_between(write_history(tmp_path / "source.fs", "1: 0"), f"file://{disk.root}/Data.fs")
     assert disk.find_losses(ignore=REBUILT) == []
 
 

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from pathlib import Path
 
 import pytest
-from raftstorage.ops.transfer.blob_directory import SourceBlobDirectory
+from raftstorage.ops.output.errors import CommandError
+from raftstorage.ops.transfer.blob_directory import SourceBlobDirectory, require_unused, write_claim
 from ZODB.blob import FilesystemHelper
 from ZODB.utils import p64
 
@@ -30,3 +32,12 @@ def test_an_unreadable_directory_does_not_count_as_empty(tmp_path: Path, layout:
     path.symlink_to(path)
     with pytest.raises(OSError, match="symbolic links"):
         SourceBlobDirectory(tmp_path, layout).has_file(p64(1), p64(7))
+
+
+@pytest.mark.parametrize(("owner", "is_allowed"), [("a.fs", True), ("blobs/../a.fs", True), ("b.fs", False)])
+def test_a_claim_covers_the_first_blob_of_its_owner_only(tmp_path: Path, owner: str, is_allowed: bool) -> None:
+    (blobs := tmp_path / "blobs").mkdir()
+    write_claim(blobs, f"{tmp_path}/a.fs")
+    (blobs / "0x01.blob").touch()
+    with nullcontext() if is_allowed else pytest.raises(CommandError, match="already has files"):
+        require_unused(blobs, f"{tmp_path}/{owner}")

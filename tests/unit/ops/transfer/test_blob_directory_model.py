@@ -102,6 +102,16 @@ def test_an_aborted_export_keeps_the_blobs_that_it_found(site):
     site.check()
 
 
+def test_an_export_replaces_a_damaged_blob_that_has_no_record_yet(site):
+    site.export("a.fs", "x")
+    site.commit()
+    newest = max(Path("source").rglob("*.blob"))
+    (leftover := "x" / newest.relative_to("source")).parent.mkdir()
+    leftover.write_bytes(bytes(newest.stat().st_size))
+    site.export("a.fs", "x")
+    site.check()
+
+
 def test_the_claim_ends_with_the_first_committed_blob(site):
     """Otherwise a killed export would leave a claim on the blobs of a usable file."""
     claims = []

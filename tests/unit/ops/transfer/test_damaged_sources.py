@@ -15,6 +15,7 @@ from ZODB.Connection import TransactionMetaData
 from ZODB.FileStorage import FileIterator, FileStorage
 
 from tests.unit.ops.transfer.files import append_changes, content_of, make_datafs, offsets
+from tests.unit.ops.transfer.histories import copy_between
 
 FILE, COPY = Path("Data.fs"), Path("copy.fs")
 SECTION = "<filestorage>\n path Data.fs\n</filestorage>"
@@ -156,3 +157,45 @@ def test_a_live_server_need_not_have_its_last_transaction(cause):
         target.store_transactions = commit_and_store
         copy(source, target, verify=True)
     assert content_of(COPY) == expected
+
+
+@pytest.mark.parametrize("spelling", ["path", "section"])
+def test_an_unfinished_transaction_of_a_target_is_copied_again(spelling):
+    append_changes(FILE, 50, 1)
+    COPY.write_bytes(data := bytearray(FILE.read_bytes()))
+    data[offsets(FILE)[-1] + 16] = ord("c")
+    FILE.write_bytes(data)
+    Path("Data.fs.index").unlink()
+    copy_between(COPY, FILE if spelling == "path" else locate(spelling))
+    assert content_of(FILE) == content_of(COPY)
+
+
+@pytest.mark.filterwarnings("ignore:demostorage option is deprecated")
+@pytest.mark.parametrize("setting", ["read_only=1", "demostorage=1", "section"])
+def test_create_does_not_erase_a_target_that_is_only_read(setting):
+    before = FILE.read_bytes()
+    Path("target.conf").write_text(SECTION.replace("path", "create true\nread-only true\npath"))
+    with pytest.raises((CommandError, ValueError)):
+        open_target("target.conf" if setting == "section" else f"file://Data.fs?create=1&{setting}")
+    assert FILE.read_bytes() == before
+
+
+def test_create_replaces_a_damaged_target_without_blobs():
+    run_copy(str(FILE))
+    flip_bit("length")
+    copy_between(COPY, "file://Data.fs?create=1")
+    assert content_of(FILE) == content_of(COPY)
+
+
+@pytest.mark.parametrize("changes", ["empty.fs", "missing.fs?create=1", "missing.fs?blobstorage_dir=blobs"])
+def test_a_demo_storage_without_changes_is_copied(changes):
+    Path("empty.fs").touch()
+    run_copy(f"demo:(file://Data.fs)/(file://{changes})")
+    assert content_of(COPY) == content_of(FILE)
+    assert not Path("blobs").exists()
+
+
+def test_a_file_that_ends_with_the_header_of_a_committed_transaction_is_damaged():
+    FILE.write_bytes(FILE.read_bytes()[: offsets(FILE)[-1] + 23])
+    with pytest.raises(CommandError, match="is corrupt"):
+        run_copy(locate("section"))

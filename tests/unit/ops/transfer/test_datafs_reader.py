@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 import struct
+from itertools import product
 from pathlib import Path
 
 import pytest
@@ -12,8 +13,10 @@ from persistent.mapping import PersistentMapping
 from raftstorage.ops.transfer.datafs_reader import DataFile, NotADataFile
 from ZODB.FileStorage import FileStorage
 from ZODB.serialize import referencesf
+from ZODB.utils import p64
 
 from tests.unit.ops.transfer.files import content, content_of, make_datafs, offsets
+from tests.unit.ops.transfer.histories import make_tid, write_history
 
 Z64 = b"\0" * 8
 
@@ -238,3 +241,106 @@ def test_other_files_are_rejected(tmp_path: Path, data: bytes) -> None:
     (tmp_path / "x").write_bytes(data)
     with pytest.raises(NotADataFile):
         DataFile(tmp_path / "x")
+
+
+#: Offsets in a transaction without metadata: of its header's fields, and of those of its first record.
+TID, LENGTH, STATUS, USER_LENGTH = 0, 8, 16, 17
+RECORD_TID, VERSION_LENGTH, DATA_LENGTH, DATA = 31, 55, 57, 65
+PLAIN = "1: 0; 2: 0; 3: 0"
+#: A history, and the bytes to overwrite in its second transaction.
+DAMAGED_FIELDS = {
+    "repeated tid": (PLAIN, {TID: make_tid(1), RECORD_TID: make_tid(1)}),
+    "long user": (PLAIN, {USER_LENGTH: b"\0\x70"}),
+    "version": (PLAIN, {VERSION_LENGTH: b"\0\1"}),
+    "long record": (PLAIN, {DATA_LENGTH: p64(60)}),
+    "back pointer": ("1: 0; 2: 0-; 3: 0", {DATA: p64(1)}),
+    "before an empty end": ("1: 0; 2: 0; 3:", {LENGTH: Z64}),
+    "before an empty transaction": ("1: 0; 2: 0; 3:; 4: 0", {LENGTH: Z64}),
+}
+
+
+def overwrite(path: Path, position: int, fields: dict[int, bytes]) -> None:
+    with path.open("r+b") as file:
+        for offset, value in fields.items():
+            file.seek(position + offset)
+            file.write(value)
+
+
+@pytest.mark.parametrize("case", DAMAGED_FIELDS)
+def test_a_damaged_field_costs_exactly_its_transaction(tmp_path: Path, case: str) -> None:
+    history, fields = DAMAGED_FIELDS[case]
+    first, _, *rest = content_of(path := write_history(tmp_path / "Data.fs", history))
+    overwrite(path, offsets(path)[1], fields)
+    found, damage = read(path)
+    assert (found, len(damage)) == ([first, *rest], 1)
+
+
+@pytest.mark.parametrize(
+    ("history", "fields"),
+    [(PLAIN, {LENGTH: Z64}), ("1: 0; 2: 0; 3:", {STATUS: b"?"}), ("1: 0; 2: 0; 3:", {STATUS: b"c"})],
+    ids=["length", "status", "unfinished"],
+)
+def test_a_transaction_between_damage_and_a_torn_end_is_read(tmp_path, history, fields):
+    original = content_of(path := write_history(tmp_path / "Data.fs", history))
+    overwrite(path, offsets(path)[1], fields)
+    path.write_bytes(path.read_bytes() + b"torn")
+    assert read(path)[0] == original[::2]
+
+
+@pytest.mark.parametrize("decoy", ["wrong tid", "stored file"])
+def test_the_search_after_damage_is_not_misled_by_a_later_tid(tmp_path: Path, decoy: str) -> None:
+    path = write_history(tmp_path / "Data.fs", "1: 0")
+    inner = write_history(tmp_path / "inner.fs", "9: 0").read_bytes()
+    write_history(path, "2: 0", description=inner if decoy == "stored file" else b"")
+    positions = offsets(write_history(path, "3: 0; 4: 0"))
+    overwrite(path, positions[1], {LENGTH: Z64})
+    if decoy == "wrong tid":
+        overwrite(path, positions[2], {TID: make_tid(9)})
+    with DataFile(path) as file:
+        assert file.scan_headers()[0] == make_tid(4)
+
+
+def test_a_transaction_with_the_undone_status_is_left_out(tmp_path: Path) -> None:
+    original = content_of(path := write_history(tmp_path / "Data.fs", PLAIN))
+    overwrite(path, offsets(path)[2], {STATUS: b"u"})
+    assert read(path) == (original[:2], [])
+    with DataFile(path) as file:
+        assert file.scan_headers()[0] == make_tid(2)
+
+
+def test_a_back_pointer_may_point_to_the_first_possible_record(tmp_path: Path) -> None:
+    path = write_history(tmp_path / "Data.fs", "1: 0; 2: 0-")
+    overwrite(path, offsets(path)[1], {DATA: p64(4 + 23)})
+    assert read(path) == (content_of(path), [])
+
+
+def test_a_search_does_not_depend_on_the_previous_search(tmp_path: Path) -> None:
+    with DataFile(write_history(tmp_path / "Data.fs", f"{PLAIN}; 4: 0; 5: 0")) as file:
+        file.scan_headers()
+        for start in (5, 4, 3, 3, 2, 1, 4, 6, 5):
+            assert [each.tid for each in file.iterator(make_tid(start))] == list(map(make_tid, range(start, 6)))
+
+
+def test_a_search_does_not_skip_a_transaction_whose_tid_was_lowered(tmp_path: Path) -> None:
+    path = write_history(tmp_path / "Data.fs", f"{PLAIN}; 4: 0; 5: 0; 6: 0; 7: 0")
+    with DataFile(path) as file:
+        file.scan_headers()
+        file.save_checkpoint()
+    overwrite(path, position := offsets(path)[5], {TID: make_tid(5)})
+    with DataFile(path) as file:
+        file.load_checkpoint()
+        assert [each.tid for each in file.iterator(make_tid(6))] == [make_tid(7)]
+        assert [each.offset for each in file.corruptions] == [position]
+
+
+def test_only_its_own_end_and_tid_identify_a_transaction(tmp_path: Path) -> None:
+    """Checkpoints and receipts rely on this to notice that the file was replaced."""
+    path = write_history(tmp_path / "Data.fs", PLAIN)
+    (_, second, third), size = offsets(path), path.stat().st_size
+    with DataFile(path) as file:
+        assert file.has_transaction_ending_at(size, make_tid(3))
+    overwrite(path, size, {-8: p64(size - 8 - second)})  # the last trailing length leads to the second header
+    with DataFile(path) as file:
+        pairs = product(range(size + 9), (1, 2, 3))
+        found = [(end, number) for end, number in pairs if file.has_transaction_ending_at(end, make_tid(number))]
+    assert found == [(second, 1), (third, 2)]

@@ -128,13 +128,21 @@ def test_a_pack_invalidates_the_checkpoint(tmp_path: Path) -> None:
     assert scan(path, None, recall=True) == scan(path, None, recall=False)
 
 
-@pytest.mark.parametrize("what", ["cut", "changed", "of another file", "a directory"])
+@pytest.mark.parametrize(
+    "what", ["empty", "cut", "changed", "of a replaced file", "of another file", "a directory"]
+)
 def test_an_invalid_checkpoint_is_ignored(tmp_path: Path, what: str) -> None:
     path, other = make_datafs(tmp_path / "Data.fs"), make_datafs(tmp_path / "other.fs", count=3)
     expected = scan(path, None, recall=False)
     kept = tmp_path / "Data.fs.checked"
     data = kept.read_bytes()
-    if what == "cut":
+    if what == "empty":
+        kept.write_bytes(b"")
+    elif what == "of a replaced file":  # as after a pack that has only changed a status
+        other.write_bytes(path.read_bytes()[:20] + b"p" + path.read_bytes()[21:])
+        expected = scan(other, None, recall=False)
+        other.replace(path)
+    elif what == "cut":
         kept.write_bytes(data[:-1])
     elif what == "changed":
         kept.write_bytes(data[:-5] + bytes([data[-5] ^ 1]) + data[-4:])

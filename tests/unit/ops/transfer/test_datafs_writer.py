@@ -14,6 +14,7 @@ from ZODB.blob import FilesystemHelper
 from ZODB.utils import p64
 
 from tests.unit.ops.transfer.files import content_of, make_datafs, offsets, run_export, run_import
+from tests.unit.ops.transfer.histories import write_history
 
 
 @pytest.mark.integration
@@ -92,3 +93,13 @@ def test_a_disk_without_space_for_the_header_is_reported(tmp_path: Path, monkeyp
     with pytest.raises(OSError, match="No space"), open_datafs_target(tmp_path / "out.fs", None):
         pass
     assert not list(tmp_path.iterdir())
+
+
+@pytest.mark.parametrize("is_placeholder", [False, True])
+def test_a_partial_file_replaces_only_an_empty_file(tmp_path: Path, is_placeholder: bool) -> None:
+    (path := tmp_path / "out.fs").touch()
+    partial = write_history(tmp_path / "out.fs.part", "1: 0")
+    expected = content_of(partial if is_placeholder else write_history(path, "2: 0"))
+    with open_datafs_target(path, None):
+        pass
+    assert content_of(path) == expected

@@ -17,6 +17,7 @@ from ZODB.FileStorage import packed_version
 
 from tests.support.ledger import run
 from tests.unit.ops.transfer.blob_files import files
+from tests.unit.ops.transfer.files import run_export
 
 pytestmark = pytest.mark.integration
 
@@ -283,3 +284,9 @@ def test_timeout_applies_to_a_cluster_uri_without_its_own(origin, query, expecte
     uri = f"raftstorage+embedded://{origin.removeprefix('embedded:')}{query}"
     with open_source(uri, None, 7) as source, open_target(uri, None, 7) as target, open_objects(uri, 7) as db:
         assert {each.storage.cluster.wait_timeout for each in (source, target, db)} == {expected}
+
+
+def test_a_cluster_with_a_shared_blob_directory_is_a_target(origin, tmp_path, db_address):
+    uri = f"raftstorage+embedded://{tmp_path}/database?blob_dir={tmp_path}/shared&shared_blob_dir=true"
+    run_export(uri, origin)
+    assert read_blob(db_address, tmp_path) == b"content"

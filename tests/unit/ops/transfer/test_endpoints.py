@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from base64 import encodebytes
 from collections.abc import Callable
+from contextlib import nullcontext
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -12,13 +14,16 @@ import transaction
 import ZODB
 import ZODB.config
 from persistent.mapping import PersistentMapping
-from raftstorage.client import ClientStorage
+from raftstorage.client import ClientDisconnected, ClientStorage
+from raftstorage.client.cluster import Cluster
 from raftstorage.ops.output.errors import CommandError
+from raftstorage.ops.transfer.endpoints import Endpoint
 from ZODB.FileStorage import FileStorage
 from ZODB.POSException import UndoError
-from ZODB.utils import load_current
+from ZODB.utils import load_current, p64
 
 from tests.unit.ops.transfer.files import append_changes, content, content_of, make_datafs, run_export, run_import
+from tests.unit.ops.transfer.histories import pickle_references, write_history
 
 pytestmark = pytest.mark.integration
 
@@ -186,3 +191,33 @@ def test_export_to_and_import_from_relstorage(
         assert {record[:2] for each in copied for record in each[5]} == {
             record[:2] for each in first for record in each[5]
         }
+
+
+@pytest.mark.parametrize(
+    ("data", "has_file", "is_blob"),
+    [(b"secret", True, True), (b"secret", False, False), (None, True, False), (pickle_references(), True, False)],
+    ids=["encrypted blob", "encrypted object", "undone creation", "plain object"],
+)
+def test_a_file_makes_only_an_unreadable_record_a_blob(tmp_path, data, has_file, is_blob):
+    mock_record = SimpleNamespace(oid=p64(1), tid=p64(2), data=data)
+    with Endpoint("source", FileStorage(f"{tmp_path}/Data.fs", blob_dir=f"{tmp_path}/blobs")) as source:
+        if has_file:
+            source.storage.fshelper.getPathForOID(mock_record.oid, create=True)
+            Path(source.storage.fshelper.getBlobFilename(mock_record.oid, mock_record.tid)).touch()
+        with source.blob_of(mock_record) or nullcontext() as blob:
+            assert source.has_blob(mock_record) == (blob is not None) == is_blob
+
+
+def test_a_cluster_is_read_without_a_majority_only_on_request(tmp_path, nodes, monkeypatch):
+    def mock_lost_majority(cluster, timeout=None):
+        raise ClientDisconnected("no leader")
+
+    run_import(path := write_history(tmp_path / "Data.fs", "1: 0"), nodes.addresses)
+    for name in ("read_point", "read_point_direct"):
+        monkeypatch.setattr(Cluster, name, mock_lost_majority)
+    with pytest.raises(ClientDisconnected):
+        run_import(path, nodes.addresses)
+    with pytest.raises(CommandError, match="use --without-majority"):
+        run_export(tmp_path / "out.fs", nodes.addresses)
+    run_export(tmp_path / "out.fs", nodes.addresses, without_majority=True)
+    assert content_of(tmp_path / "out.fs") == content_of(path)

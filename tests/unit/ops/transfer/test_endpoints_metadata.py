@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -14,6 +15,7 @@ from raftstorage.client import ClientStorage
 from raftstorage.client.storage.commit import tpc
 from raftstorage.node.service import validation
 from raftstorage.ops.output.errors import CommandError
+from raftstorage.ops.transfer.endpoints import may_be_truncated, transaction_metadata, truncate_metadata
 from ZODB.Connection import TransactionMetaData
 from ZODB.FileStorage import FileStorage
 from ZODB.utils import p64
@@ -121,3 +123,19 @@ def test_a_rejection_partway_is_not_a_usage_error(
         run_import(path, db_address)
     assert caught.value.exit_code == 1
     assert stored() == original
+
+
+@pytest.mark.parametrize(
+    ("end", "kept"),
+    [(b"abc", b"abc"), ("\U0001f600".encode(), b""), (b"\x80" * 4, b"")],
+    ids=["fits", "emoji", "binary"],
+)
+def test_metadata_at_the_limit_loses_at_most_three_more_bytes(end: bytes, kept: bytes) -> None:
+    start, problems = b"\x80" * 65_532, []
+    mock_transaction = SimpleNamespace(
+        tid=p64(1), user=b"", description=start + end, extension_bytes=bytes(65_535)
+    )
+    copied = truncate_metadata(mock_transaction, problems)
+    assert copied.description == transaction_metadata(mock_transaction)[1] == start + kept
+    assert len(problems) == (end != kept)
+    assert may_be_truncated(copied)

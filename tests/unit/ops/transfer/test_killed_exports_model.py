@@ -122,6 +122,24 @@ def test_a_killed_export_can_be_repeated(kind, rng, pytestconfig):
         assert foreign.items() <= read_files("site").items()
 
 
+def test_a_kill_while_erasing_leaves_the_earlier_export_whole_or_hidden():
+    Path("site").mkdir()
+    replace_source(1)
+    export(TARGETS["create"])
+    write_files({"blobs/other/0x01.blob": b"foreign"})
+    earlier = read_files("site")
+    blobs = read_files("site", "*.blob")
+    replace_source(0)
+    for state in list_killed_states(TARGETS["create"]):
+        if state.get("Data.fs") == earlier["Data.fs"]:
+            assert blobs.items() <= state.items()
+        elif "Data.fs" not in state:
+            assert "Data.fs.index" not in state
+            return_to(state)
+            export(TARGETS["create"])
+            assert read_files("site/blobs", "*.blob") == {"other/0x01.blob": b"foreign"}
+
+
 def test_create_spares_another_copy_of_the_same_blobs_but_follows_a_move():
     Path("site").mkdir()
     export(TARGETS["create"])
@@ -135,7 +153,7 @@ def test_create_spares_another_copy_of_the_same_blobs_but_follows_a_move():
     export(changed)
 
 
-@pytest.mark.parametrize("lost", ["site/Data.fs.export.blobs", "site/blobs"])
+@pytest.mark.parametrize("lost", ["site/Data.fs.export.blobs", "site/blobs", "site/blobs/0x00"])
 def test_create_never_deletes_blobs_that_precede_its_record(lost, capsys):
     Path("site").mkdir()
     export(TARGETS["create"])
