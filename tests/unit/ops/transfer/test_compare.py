@@ -225,7 +225,7 @@ def test_which_missing_records_a_pack_explains(tmp_path: Path, case: str) -> Non
         pytest.raises(DatabasesDiffer, match=reason) if reason else nullcontext(),
     ):
         side = Side(packed, packed.transactions(Z64, whole.last_tid()), upcoming=upcoming.transactions)
-        compare(Side(whole, whole.transactions()), side)
+        assert compare(Side(whole, whole.transactions()), side).unexplained == 0
 
 
 def test_a_pack_may_advance_during_the_comparison(tmp_path: Path) -> None:

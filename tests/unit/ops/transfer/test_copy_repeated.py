@@ -158,15 +158,6 @@ def test_a_receipt_saves_the_reading_of_the_target(tmp_path, db_address, monkeyp
     assert len(source.run_import().problems) == 1
 
 
-def test_an_import_continues_after_a_pack_has_removed_the_last_encoded_records(tmp_path, db_address):
-    source = Source(tmp_path, db_address, "path", HexStorage)
-    source.run_import()
-    source.change(number="later")
-    with source.open() as db:
-        db.pack(time.time() + 1)
-    assert source.run_import().copied.transactions == 1
-
-
 def test_missing_blobs_beyond_the_list_are_counted_by_every_run(tmp_path, db_address, monkeypatch):
     monkeypatch.setattr(findings, "MAX_LISTED_BLOBS", 1)
     source = Source(tmp_path, db_address, "path", lambda storage: storage)

@@ -55,3 +55,9 @@ def test_since_may_be_later_than_the_target_if_it_skips_no_transaction(tmp_path)
     source, target = write_history(tmp_path / "a.fs", "1: 0; 5: 0"), write_history(tmp_path / "b.fs", "1: 0")
     outcome = copy_between(source, target, since=make_tid(5))
     assert outcome.copied.transactions == outcome.compared.transactions == 1
+
+
+def test_a_packed_file_without_a_receipt_is_continued_with_since(tmp_path):
+    source = write_history(tmp_path / "a.fs", "1p: 1; 2p: 0>1; 3: 0")
+    target = write_history(tmp_path / "b.fs", "2p: 0>1")
+    assert copy_between(source, target, since=make_tid(2)).copied.transactions == 1

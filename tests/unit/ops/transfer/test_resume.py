@@ -8,6 +8,7 @@ import shutil
 from contextlib import closing, contextmanager
 from functools import partial
 from itertools import islice
+from pathlib import Path
 from unittest import mock
 
 import pytest
@@ -20,9 +21,10 @@ from raftstorage.ops.output.errors import CommandError
 from raftstorage.ops.transfer import copy, resume
 from raftstorage.ops.transfer.endpoints import ClusterEndpoint, Target
 from raftstorage.proto.epochs import NO_POSITION
-from ZODB.blob import Blob
+from ZODB.blob import Blob, FilesystemHelper
 from ZODB.FileStorage import FileStorage
 from ZODB.tests.hexstorage import HexStorage
+from ZODB.utils import p64
 
 from tests.unit.ops.transfer.files import run_export, run_import
 from tests.unit.ops.transfer.histories import copy_between, make_tid, write_history
@@ -107,9 +109,10 @@ def test_without_proof_a_difference_outside_the_samples_is_found(tmp_path, schem
         copy_between(f"{scheme}{source}", f"{scheme}{target}")
 
 
-def test_a_target_whose_last_transaction_lacks_a_record_is_refused(tmp_path):
+@pytest.mark.parametrize("history", ["1: 0; 2: 0>1", "3p: 2"], ids=["last transaction", "packed beginning"])
+def test_a_target_that_lacks_a_record_is_refused(tmp_path, history):
     source = write_history(tmp_path / "Data.fs", "1: 0; 2: 0>1 1; 3: 2")
-    target = write_history(tmp_path / "copy.fs", "1: 0; 2: 0>1")
+    target = write_history(tmp_path / "copy.fs", history)
     with pytest.raises(CommandError, match="not an earlier state"):
         copy_between(f"file://{source}", f"file://{target}")
 
@@ -118,6 +121,8 @@ def test_an_export_continues_after_its_file_has_repaired_a_rollback(tmp_path, db
     with opened(db_address) as db:
         count(db, "a")
     shutil.copytree(tmp_path / "database", tmp_path / "older")
+    with opened(db_address) as db:
+        db.pack()  # no import brings this back, so the epochs stay diverged
     with opened(db_address) as db:
         count(db, "b")
     run_export(file := tmp_path / "Data.fs", db_address)
@@ -237,6 +242,33 @@ def test_every_export_checks_the_blobs_of_earlier_runs(tmp_path, db_address, wra
         with pytest.raises(CommandError, match=r"is missing in .* --blob-dir"):
             run_export(file, db_address, blob_dir=wrong)
     assert not run_export(file, db_address, blob_dir=tmp_path / "blobs").notes
+
+
+@pytest.mark.parametrize(
+    ("history", "sides_with_blob"),
+    [
+        pytest.param("1: 0; 2: 1; 3: 1 2", ["source", "target"], id="copied"),
+        pytest.param("1: 0; 2: 1; 3: 1 2", ["source"], id="lost"),
+        pytest.param("1p: 0; 3p: 1 2", ["source"], id="lost after a packed revision"),
+        pytest.param("1p: 0; 4p: 1 2", [], id="removed by a pack"),
+    ],
+)
+def test_the_source_shows_which_encrypted_records_need_a_blob(tmp_path, monkeypatch, history, sides_with_blob):
+    monkeypatch.setattr("os.sync", lambda: None)
+    monkeypatch.setattr("tests.unit.ops.transfer.histories.pickle_references", lambda: b".encrypted")
+    uris = []
+    for side, each in (("source", history), ("target", "1: 0; 2: 1; 3: 1 2")):
+        (blobs := FilesystemHelper(str(tmp_path / side))).create()
+        if side in sides_with_blob:
+            blobs.getPathForOID(p64(1), create=True)
+            Path(blobs.getBlobFilename(p64(1), make_tid(3))).write_bytes(b"blob")
+        uris.append(f"file://{write_history(tmp_path / f'{side}.fs', each)}?blobstorage_dir={tmp_path / side}")
+    if sides_with_blob == ["source"]:
+        with pytest.raises(CommandError, match=r"the blob of .* is missing in"):
+            copy_between(*uris)
+    else:
+        outcome = copy_between(*uris)
+        assert not outcome.problems and not outcome.findings.unchecked_records
 
 
 def test_an_import_remembers_the_blobs_that_it_did_not_find(tmp_path, db_address, full_comparisons):

@@ -3,6 +3,7 @@
 The oracle is the server's file before it was damaged.
 """
 
+import base64
 import time
 from contextlib import closing, contextmanager
 from pathlib import Path
@@ -16,11 +17,13 @@ from raftstorage.ops.output.errors import CommandError
 from raftstorage.ops.transfer.copy import copy
 from raftstorage.ops.transfer.datafs_writer import open_target
 from raftstorage.ops.transfer.endpoints import open_source
+from raftstorage.ops.transfer.zeo_records import read_undo_log, require_all_records
 from zc.zlibstorage import compress
 from ZODB.Connection import TransactionMetaData
 from ZODB.FileStorage import FileIterator, FileStorage
 from ZODB.FileStorage.format import DATA_HDR_LEN
 from ZODB.POSException import UndoError
+from ZODB.TimeStamp import TimeStamp
 from ZODB.utils import p64
 
 from tests.unit.ops.transfer.files import content, content_of, offsets
@@ -137,6 +140,53 @@ def test_packed_transactions_count_as_checked_only_with_the_undo_log_and_the_ind
     with serve():
         (note,) = run_copy()
     assert "of 1 transaction" in note
+
+
+def test_a_read_error_is_not_the_end_of_the_index(monkeypatch):
+    write_history(FILE, "1p: 0 1")
+    results = [(p64(0), make_tid(1), b"", p64(1)), OSError("mock failure")]
+    monkeypatch.setattr(FileStorage, "record_iternext", mock.Mock(side_effect=results))
+    with serve(), pytest.raises(CommandError, match="loading its objects failed"):
+        run_copy()
+
+
+@pytest.mark.parametrize("key", ["id", "size"])
+def test_an_extension_does_not_give_an_emptied_transaction_a_matching_size(key):
+    write_history(FILE, "1: 0", extension={key: 40})
+    with serve():
+        flip_bit(list_records()[0])
+        with pytest.raises(CommandError, match="omitted"):
+            run_copy()
+
+
+def test_the_undo_log_is_read_without_repetitions_and_values_from_extensions():
+    def make_entry(tid, size):
+        return {"id": base64.b64encode(tid), "time": TimeStamp(tid).timeTime(), "size": size}
+
+    sizes = {make_tid(4): 100, make_tid(3): "large", make_tid(2): -1, make_tid(1): 1 << 63}
+    entries = [make_entry(*each) for each in sizes.items()]
+    pages = [[entries[0] | {"id": "AAAAAAAAAAE="}, entries[0]], entries, []]
+    found = list(read_undo_log(mock.Mock(undoLog=mock.Mock(side_effect=pages))))
+    assert found == list(zip(sizes, [100, 0, 0, 0], strict=True))
+
+
+@pytest.mark.parametrize("remaining", ["", "2: 0"], ids=["none", "later"])
+def test_a_transaction_that_a_pack_removes_during_its_check_counts_as_unchecked(remaining):
+    write_history(FILE, "1: 0")
+    packed, notes = write_history(Path("packed.fs"), remaining), []
+    with serve(client_wrapper=ZLIB), open_source("source.conf") as source:
+        source.storage.base.iterator = mock.Mock(return_value=FileIterator(str(packed)))
+        assert len(list(require_all_records(source, FileIterator(str(FILE)), make_tid(1), notes))) == 1
+    assert "of 1 transaction" in notes[0]
+
+
+def test_an_iteration_that_ends_one_tid_early_fails():
+    data = bytearray(write_history(FILE, "1: 0; 2: 0").read_bytes())
+    data[offsets(FILE)[-1]] ^= 0x40  # the header's tid is now beyond the end
+    with serve():
+        FILE.write_bytes(data)
+        with pytest.raises(CommandError, match="its iteration ended"):
+            run_copy()
 
 
 def test_verify_finds_what_an_earlier_copy_has_missed(rng):
