@@ -65,7 +65,10 @@ def list_numbers(archive):
         pytest.param([2 * DAY, DAY, 6 * HOUR, 1, 1], {}, [2, 3, 4, 5], id="the grace period is inclusive"),
         pytest.param([2 * DAY + 1, 2 * DAY, DAY, 1, 1], {"is_damaged": True}, [1, 2, 3, 4, 5], id="damage"),
         pytest.param([DAY + 3, DAY + 2, DAY + 1, DAY], {"is_bucket": True}, [1, 2, 3, 4], id="a slow bucket"),
+        pytest.param([DAY + 1, DAY, 1, 1], {"is_bucket": True}, [2, 3, 4], id="a bucket"),
         pytest.param([DAY] * 12 + [1, 1], {}, [12, 13, 14], id="a backlog"),
+        pytest.param([DAY, 6 * HOUR, *[DAY] * 10, 1, 1], {}, [2, 12, 13, 14], id="a recent file in a backlog"),
+        pytest.param([DAY] * 12 + [1, 1], {"deleted": [7]}, [12, 13, 14], id="a gap in a backlog"),
     ],
 )
 def test_the_manifests_that_stay(tmp_path, monkeypatch, ages, options, kept):
@@ -73,6 +76,8 @@ def test_the_manifests_that_stay(tmp_path, monkeypatch, ages, options, kept):
     monkeypatch.setattr(cleanup, "MAX_SEARCHED_MANIFESTS", 3)
     MockClock(monkeypatch, cleanup)
     archive = make_manifests(tmp_path, [NOW - age for age in ages])
+    for number in options.get("deleted", ()):
+        archive.store.remove(manifest_name(number))
     archive.store.can_be_unmounted = not options.get("is_bucket")
     cleanup.clean_up(archive, is_damaged=options.get("is_damaged", False))
     assert list_numbers(archive) == kept
@@ -157,6 +162,17 @@ def test_a_verification_expires(tmp_path, monkeypatch, after, is_touched, reads)
     archive.store.stream = Mock(wraps=archive.store.stream)
     verifier.verify(archive, parts)
     assert archive.store.stream.call_count == reads
+
+
+def test_a_wrong_404_deletes_no_blob_and_hides_no_later_loss(tmp_path):
+    archive, verifier = make_archive(tmp_path, 1), cleanup.Verifier()
+    blob, segment = (create(archive, name, 0) for name in (blob_name(bytes(32)), segment_name(0)))
+    stat = archive.store.stat
+    archive.store.stat = lambda name: None if "/" in name else stat(name)  # mocks a 404 for segments and blobs
+    delete_files(archive, ObsoleteFiles(blobs=[blob]), verifier)
+    archive.store.remove(archive.manifest.parts[0].name)
+    assert attempt(delete_files, archive, ObsoleteFiles(segments=[segment]), verifier) is Missing
+    assert (stat(blob.name), stat(segment.name)) == (blob, segment)
 
 
 @pytest.mark.parametrize(

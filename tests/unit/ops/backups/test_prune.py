@@ -462,11 +462,12 @@ def test_yearly_points_are_kept_and_a_dry_run_names_the_year_that_expires(site):
     assert json.loads(run(*command))["moments"] == preview["kept"] == spans[1:]
 
 
-def test_a_prune_that_would_lose_a_retained_point_is_refused(site, monkeypatch):
+@pytest.mark.parametrize("kept_days", [0, 2])
+def test_a_prune_that_would_lose_a_retained_point_is_refused(site, monkeypatch, kept_days):
     before = site.files()
     monkeypatch.setattr(prune_module, "_write", Mock(return_value=[]))
     with pytest.raises(BackupError, match="would lack a point in time"):
-        site.prune(Retention(days=2))
+        site.prune(Retention(days=kept_days))
     assert site.files() == before
 
 

@@ -44,6 +44,7 @@ def archive(tmp_path, monkeypatch):
         ({"confirmed_at": NOW}, {"store_time": NOW - 3 * DAY}, 2, Delay.NONE, 0),
         ({"wrong_periods": (WrongPeriod(days_ago(7), days_ago(1)),)}, {}, 7, Delay.WRONG_PERIOD, 4),
         ({"wrong_periods": (WrongPeriod(days_ago(7), days_ago(1)),), "confirmed_at": NOW}, {}, 2, Delay.NONE, 0),
+        ({"database_time": 0.0}, {"keep_from": days_ago(6)}, 6, Delay.PROTECTED_POINT, 3),
     ],
 )
 def test_the_cause_and_the_length_of_a_delay(archive, tmp_path, caplog, fields, options, oldest, cause, days):
@@ -58,6 +59,13 @@ def test_the_cause_and_the_length_of_a_delay(archive, tmp_path, caplog, fields, 
     assert bool(caplog.records) == bool(cause)
     recorded = (0, 0) if cause == Delay.TRUSTED_TIME else (cause, days * DAY)  # the cluster knows that time itself
     assert (archive.manifest.delay_cause, archive.manifest.delay_seconds) == recorded
+
+
+def test_a_prune_that_keeps_only_the_latest_state_is_not_delayed(archive, caplog):
+    update_manifest(archive, database_time=NOW + 9 * DAY)
+    prune.prune(archive, Retention(days=2), NOW + 9 * DAY, keep_from=days_ago(0))
+    assert archive.spans() == [(days_ago(0), days_ago(0), False)]
+    assert not caplog.records and not archive.manifest.delay_cause
 
 
 @pytest.mark.parametrize(("pruned", "seconds"), [(0, 0), (NOW - 2 * DAY, 0), (NOW - 2 * DAY - 1, DAY + 1)])

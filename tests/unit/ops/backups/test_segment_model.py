@@ -3,12 +3,13 @@
 from dataclasses import replace
 from datetime import UTC, datetime
 from itertools import pairwise
+from unittest.mock import Mock
 
 import pytest
 from raftstorage.client.backup import external_sort
 from raftstorage.client.backup.archive import Archive
 from raftstorage.client.backup.segment import PackEvent, Revision
-from raftstorage.client.backup.stores import DirectoryStore, Missing
+from raftstorage.client.backup.stores import DirectoryStore, Missing, Refused
 from raftstorage.ops.backups import compaction, prune
 from raftstorage.ops.backups.prune import Retention
 from raftstorage.proto.tids import Z64, next_tid, timestamp_tid
@@ -109,6 +110,21 @@ def test_the_segments_that_are_merged(tmp_path, rng, monkeypatch, sizes, special
     archive = Archive(archive.store)
     assert attempt(compaction.compact, archive) is (Missing if "lost" in special else None)
     assert list_ranges(archive) == list(pairwise(expected))
+
+
+def test_a_merge_keeps_the_boundary_at_which_another_chain_starts(tmp_path):
+    archive = make_archive(tmp_path, 1, 1, 1)
+    branch = replace(write_items(archive, 1, 2, [2, Revision(Z64, b"root")]), size=1 << 20)
+    update_manifest(archive, parts=[*archive.manifest.parts, branch])
+    compaction.compact(archive)
+    assert list_ranges(archive) == [(0, 1), (1, 2), (1, 3)]
+
+
+@pytest.mark.parametrize(("segments", "expected"), [(0, None), (1, None), (2, Refused)])
+def test_a_store_that_refuses_writes_fails_only_a_merge_of_several_segments(tmp_path, segments, expected):
+    archive = make_archive(tmp_path, *[1] * segments, packed=tid(1))
+    archive.store.open_writer = Mock(side_effect=Refused("it is read-only"))
+    assert attempt(compaction.compact, archive) is expected
 
 
 @pytest.mark.parametrize(
