@@ -13,10 +13,11 @@ from raftstorage.client.backup.storage import open_backup
 from raftstorage.client.backup.stores import DirectoryStore
 from raftstorage.ops.backups.backup_set import BackupSet
 from raftstorage.ops.backups.cluster_catalog import is_following
+from raftstorage.ops.backups.restore_targets import find_backup, select_all, select_one
 from raftstorage.proto import admin_pb2 as pb
 from raftstorage.proto.tids import MAX_TID, Z64, format_tid_time, timestamp_tid
 
-from tests.unit.ops.backups.segments import add_segment
+from tests.unit.ops.backups.segments import add_segment, make_archive
 
 SHOP, BLOG = "a" * 32, "b" * 32
 CUT_TIME = 1e9
@@ -98,6 +99,27 @@ def test_what_an_incomplete_run_has_saved_is_found_and_reported_as_left_out(tmp_
     for at, names in (None, ["shop", "blog"]), (tid(2).hex(), ["blog"]):
         omissions = " ".join(backups.describe_omissions(backups.resolve(at), at))
         assert re.findall(r"of the database (\w+)", omissions) == (names if is_after_cut else names[:-1])
+
+
+def test_a_restore_without_a_name_warns_that_it_leaves_out_the_other_databases(tmp_path, capsys):
+    make_set(tmp_path)
+    assert select_one(str(tmp_path), "", "").point == tid(12)
+    assert "only the default database" in capsys.readouterr().err
+
+
+@pytest.mark.parametrize("is_set", [False, True])
+def test_an_empty_state_is_restored_only_on_request(tmp_path, is_set):
+    backup = make_archive(tmp_path, checked=CUT_TIME).manifest.backup
+    if is_set:
+        BackupSet(DirectoryStore(tmp_path)).cuts.publish(Cut(CUT_TIME, [CutEntry("", "1", Z64, Z64, backup)]))
+    with pytest.raises(NoSuchMoment, match="--allow-empty"):
+        select_all(str(tmp_path), "")
+    assert [each.point for each in select_all(str(tmp_path), "", allow_empty=True)] == [Z64]
+
+
+def test_the_backup_of_one_database_serves_a_target_of_any_name(tmp_path):
+    make_archive(tmp_path, 2)
+    assert find_backup(str(tmp_path), Mock(database="shop", site=Mock(names=[])), "").manifest.last == tid(2)
 
 
 def test_a_name_that_may_date_from_later_gets_a_warning_once_the_database_has_data(tmp_path, caplog):

@@ -2,12 +2,12 @@
 
 from itertools import islice
 from types import SimpleNamespace
-from unittest.mock import MagicMock, Mock
+from unittest.mock import MagicMock, Mock, patch
 
 import pytest
 from persistent.mapping import PersistentMapping
 from raftstorage.client.backup.archive import Archive
-from raftstorage.client.backup.segment import PackEvent, Revision
+from raftstorage.client.backup.segment import PackEvent, Revision, Segment
 from raftstorage.client.backup.stores import BackupError, Missing
 from raftstorage.client.cluster import Call
 from raftstorage.client.cluster.calls import gc_marker
@@ -149,6 +149,17 @@ def test_an_unchanged_blob_is_not_written(plan, tmp_path):
     add_segment(archive, [[Revision(OIDS["unchanged"], b"a", blob=store_blob(archive, b"blob"))]])
     (unchanged := RestorePlan(RestorePoint("1", archive, tid(1)), plan.target)).compare()
     assert unchanged.objects == 0
+
+
+def test_each_record_comes_from_its_own_segment_and_no_frame_is_read_twice(plan, tmp_path):
+    archive = make_archive(tmp_path / "two-segments")
+    for data, oids in (b"a", (2, 3)), (b"b", (4, 5)):
+        add_segment(archive, [[Revision(tid(oid), data) for oid in oids]])
+    with patch.object(Segment, "read_frame", autospec=True, side_effect=Segment.read_frame) as read_frame:
+        RestorePlan(RestorePoint("1", Archive(archive.store), tid(2)), plan.target).compare()
+    assert list_written(plan) == {tid(2): b"a", tid(3): b"a", tid(4): b"b", tid(5): b"b"}
+    reads = [each.args for each in read_frame.mock_calls]
+    assert len(reads) == len(set(reads))
 
 
 def test_a_comparison_that_continues_in_a_replacement_repeats_no_object(plan, monkeypatch):

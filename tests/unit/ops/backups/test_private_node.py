@@ -96,6 +96,9 @@ def test_result_equals_that_of_an_embedded_node_whatever_the_environment(backup,
     with monkeypatch.context() as patch:
         for name in ("CONFIG", "TLS", "TOKENS", "JOIN", "LISTEN", "METRICS", "BACKUP", "MAX_RECORD_BYTES"):
             patch.setenv(f"RAFTSTORAGE_{name}", str(tmp_path / "missing"))
+        (tmp_path / "asyncio.py").write_text("raise SystemExit('imported from the working directory')")
+        patch.setattr(sys, "path", ["", *map(os.path.abspath, sys.path)])
+        patch.chdir(tmp_path)
         restore_to_directory([source], tmp_path / "a, b")
     assert not find_nodes(tmp_path) and not list(temporary.iterdir())
     restored = (tmp_path / "a, b").rename(tmp_path / "restored")
@@ -134,7 +137,7 @@ def test_temporary_directory_may_have_a_comma(tmp_path, monkeypatch):
 def test_node_that_cannot_start_gives_its_reason(tmp_path):
     (tmp_path / "file").touch()
     with pytest.raises(BackupError, match=r"(?s)exit code 1.*file/node"), PrivateNode(tmp_path / "file/node"):
-        pass
+        pytest.fail("the block must not run without a node")
 
 
 NEARLY_FULL_DISK = """
@@ -208,6 +211,11 @@ def test_catalog_waits_for_a_suspended_node_but_not_for_a_dead_one(tmp_path, mon
         os.kill(*find_nodes(tmp_path), signal.SIGSTOP)
         assert [each.name for each in node.catalog.create(["shop"]).databases] == ["1", "shop"]
         os.kill(*find_nodes(tmp_path), signal.SIGKILL)
+        with pytest.raises(ClientDisconnected):
+            node.catalog.list()
+        monkeypatch.setattr(Cluster, "open", lambda *_, **__: pytest.fail("this would wait without a deadline"))
+        with pytest.raises(BackupError, match="killed"), node.connect("shop"):
+            pass
         node.catalog.list()
 
 
