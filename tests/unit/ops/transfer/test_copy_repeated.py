@@ -158,6 +158,15 @@ def test_a_receipt_saves_the_reading_of_the_target(tmp_path, db_address, monkeyp
     assert len(source.run_import().problems) == 1
 
 
+def test_verify_reports_a_lost_blob_that_the_receipt_does_not_list(tmp_path, db_address):
+    source = Source(tmp_path, db_address, "path", lambda storage: storage)
+    writable(source.blobs, len(b"content")).unlink()
+    source.run_import()
+    receipt = tmp_path / "Data.fs.position"
+    receipt.write_text(json.dumps(json.loads(receipt.read_text()) | {"missing_blobs": []}))
+    assert source.run_import(verify=True).problems == ["both sides are missing 1 blob file"]
+
+
 def test_missing_blobs_beyond_the_list_are_counted_by_every_run(tmp_path, db_address, monkeypatch):
     monkeypatch.setattr(findings, "MAX_LISTED_BLOBS", 1)
     source = Source(tmp_path, db_address, "path", lambda storage: storage)
