@@ -17,7 +17,7 @@ from typing import NamedTuple
 
 from raftstorage.client.backup.archive import Archive
 from raftstorage.client.backup.manifest import BLOBS, Manifest, SegmentInfo, blob_name
-from raftstorage.client.backup.stores import DAMAGE_ERRORS, BackupError, Corrupt, File, Missing
+from raftstorage.client.backup.stores import DAMAGE_ERRORS, BackupError, Corrupt, File, Missing, Unavailable
 from raftstorage.ops.backups.cleanup import ObsoleteFiles, Verifier, delete_files, find_obsolete_files
 from raftstorage.ops.backups.compaction import estimate_thinned_bytes, read_items, thin_items, write_segment
 from raftstorage.ops.backups.prune_plan import Plan, Step, plan_prune
@@ -226,13 +226,13 @@ def _plan(
     if confirmed_at:
         manifest = replace(manifest, confirmed_at=confirmed_at, database_time=confirmed_at, trusted_time=0.0)
     latest = max(manifest.database_time, tid_to_seconds(manifest.last))
-    saved = archive.store.stat(manifest.file_name)
+    saved_at = _read_store_time(archive) if manifest.number else inf
     # Retention counts back from the earliest time that any witness gives for the latest run.
     witnesses = {
         Delay.NONE: latest,
         Delay.LOCAL_CLOCK: now,
         Delay.TRUSTED_TIME: min(limit_time(now), manifest.trusted_time or inf),
-        Delay.STORE_CLOCK: max(saved.time + MAX_CLOCK_SKEW_SECONDS, manifest.confirmed_at) if saved else inf,
+        Delay.STORE_CLOCK: max(saved_at + MAX_CLOCK_SKEW_SECONDS, manifest.confirmed_at),
     }
     cause = min(witnesses, key=witnesses.__getitem__)
     reference = witnesses[cause]
@@ -253,6 +253,18 @@ def _plan(
     if delay.cause:
         log.warning("%s", format_warning(f"the prune of {archive.store.name}", delay))
     return plan_prune(archive, limit, _list_period_ends(keep, reference, periods)), reference, delay
+
+
+def _read_store_time(archive: Archive) -> float:
+    """Return the store's timestamp of the manifest, or of the latest manifest if a cleanup has deleted it."""
+    if saved := archive.store.stat(archive.manifest.file_name):
+        return saved.time
+    for _, latest in archive.list_manifests():
+        return latest.time
+    raise Unavailable(
+        f"cannot prune {archive.store.name}: the store lists no manifest. No point in time was dropped. "
+        "Check that the backup is still there, then prune again"
+    )
 
 
 def _list_period_ends(keep: Retention, now: float, periods: Periods) -> Iterator[bytes]:

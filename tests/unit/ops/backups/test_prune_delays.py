@@ -5,6 +5,7 @@ from datetime import UTC, datetime
 
 import pytest
 from raftstorage.client.backup.segment import Revision
+from raftstorage.client.backup.stores import Unavailable
 from raftstorage.ops.backups import prune
 from raftstorage.ops.backups.prune import Retention
 from raftstorage.proto.periods import WrongPeriod
@@ -59,6 +60,19 @@ def test_the_cause_and_the_length_of_a_delay(archive, tmp_path, caplog, fields, 
     assert bool(caplog.records) == bool(cause)
     recorded = (0, 0) if cause == Delay.TRUSTED_TIME else (cause, days * DAY)  # the cluster knows that time itself
     assert (archive.manifest.delay_cause, archive.manifest.delay_seconds) == recorded
+
+
+def test_the_clock_of_the_store_counts_even_if_the_manifest_is_not_found(archive, tmp_path, monkeypatch):
+    name, stat = archive.manifest.file_name, archive.store.stat
+    os.utime(tmp_path / name, (0, NOW - 3 * DAY - 60))
+    monkeypatch.setattr(archive.store, "stat", lambda each: None if each == name else stat(each))  # a mock 404
+    prune.prune(archive, Retention(days=2))
+    assert archive.spans() == [(days_ago(5), days_ago(0), True)]
+
+    name = archive.manifest.file_name
+    monkeypatch.setattr(archive, "list_manifests", lambda: iter(()))
+    with pytest.raises(Unavailable, match="lists no manifest"):
+        prune.preview(archive, Retention(days=2))
 
 
 def test_a_prune_that_keeps_only_the_latest_state_is_not_delayed(archive, caplog):
