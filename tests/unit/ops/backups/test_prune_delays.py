@@ -4,8 +4,9 @@ import os
 from datetime import UTC, datetime
 
 import pytest
+from raftstorage.client.backup.archive import Archive
 from raftstorage.client.backup.segment import Revision
-from raftstorage.client.backup.stores import Unavailable
+from raftstorage.client.backup.stores import DirectoryStore, Unavailable
 from raftstorage.ops.backups import prune
 from raftstorage.ops.backups.prune import Retention
 from raftstorage.proto.periods import WrongPeriod
@@ -69,10 +70,20 @@ def test_the_clock_of_the_store_counts_even_if_the_manifest_is_not_found(archive
     prune.prune(archive, Retention(days=2))
     assert archive.spans() == [(days_ago(5), days_ago(0), True)]
 
-    name = archive.manifest.file_name
-    monkeypatch.setattr(archive, "list_manifests", lambda: iter(()))
+
+def test_a_prune_fails_if_the_manifests_disappear_after_its_cleanup(archive, monkeypatch):
+    def remove_manifests():
+        for _, file in list(archive.list_manifests()):
+            archive.store.remove(file.name)
+
+    monkeypatch.setattr(archive.store, "remove_partial_files", remove_manifests)
     with pytest.raises(Unavailable, match="lists no manifest"):
-        prune.preview(archive, Retention(days=2))
+        prune.prune(archive, Retention(days=2))
+
+
+def test_a_new_backup_needs_no_time_from_the_store(tmp_path):
+    prune.prune(Archive(DirectoryStore(tmp_path)), Retention(days=2))
+    assert not any(tmp_path.iterdir())
 
 
 def test_a_prune_that_keeps_only_the_latest_state_is_not_delayed(archive, caplog):
