@@ -314,6 +314,14 @@ def test_a_back_pointer_may_point_to_the_first_possible_record(tmp_path: Path) -
     assert read(path) == (content_of(path), [])
 
 
+def test_a_back_pointer_cannot_overlap_its_own_record(tmp_path: Path) -> None:
+    path = write_history(tmp_path / "Data.fs", "1: 1; 2: 1- 0-; 3: 1; 4: 1")
+    first, _, *rest = content_of(path)
+    record = offsets(path)[1] + DATA + 8
+    overwrite(path, record, {42: p64(record - 10)})  # the bytes there look like a header of object 0
+    assert read(path)[0] == [first, *rest]
+
+
 def test_a_search_does_not_depend_on_the_previous_search(tmp_path: Path) -> None:
     with DataFile(write_history(tmp_path / "Data.fs", f"{PLAIN}; 4: 0; 5: 0")) as file:
         file.scan_headers()

@@ -84,12 +84,15 @@ def test_blobs_stay_readable_in_a_directory_that_has_lost_its_layout_marker(tmp_
         assert Path(FilesystemHelper(str(blobs)).getBlobFilename(p64(1), p64(2))).read_text() == "kept"
 
 
-def test_a_disk_without_space_for_the_header_is_reported(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    def mock_full_disk(path: str, blob_dir: None) -> None:
+@pytest.mark.parametrize("writer", ["Path.write_bytes", "FileStorage"])
+def test_a_disk_without_space_for_the_header_is_reported(
+    tmp_path: Path, writer: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def mock_full_disk(path: str, *_: object, **__: object) -> None:
         Path(path).touch()
         raise OSError(errno.ENOSPC, "No space left on device")
 
-    monkeypatch.setattr("raftstorage.ops.transfer.datafs_writer.FileStorage", mock_full_disk)
+    monkeypatch.setattr(f"raftstorage.ops.transfer.datafs_writer.{writer}", mock_full_disk)
     with pytest.raises(OSError, match="No space"), open_datafs_target(tmp_path / "out.fs", None):
         pass
     assert not list(tmp_path.iterdir())

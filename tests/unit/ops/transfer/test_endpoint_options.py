@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 from contextlib import closing, contextmanager
+from types import SimpleNamespace
 
 import pytest
 import ZEO
@@ -11,7 +12,7 @@ import ZODB
 from raftstorage.client import ClientStorage
 from raftstorage.ops.connect.storages import open_objects
 from raftstorage.ops.transfer.datafs_writer import open_target
-from raftstorage.ops.transfer.endpoints import Target, open_source
+from raftstorage.ops.transfer.endpoints import ClusterEndpoint, Endpoint, Target, open_source
 from ZODB.blob import Blob
 from ZODB.FileStorage import packed_version
 
@@ -290,3 +291,24 @@ def test_a_cluster_with_a_shared_blob_directory_is_a_target(origin, tmp_path, db
     uri = f"raftstorage+embedded://{tmp_path}/database?blob_dir={tmp_path}/shared&shared_blob_dir=true"
     run_export(uri, origin)
     assert read_blob(db_address, tmp_path) == b"content"
+
+
+def test_an_encrypted_blob_of_a_cluster_is_noticed_without_a_blob_directory(origin):
+    with Endpoint("source", ClientStorage(origin)) as source:
+        (record,) = (record for each in source.transactions() for record in each if record.blob)
+        record.data = b"mock ciphertext"
+        assert source.has_blob(record)
+
+
+def test_a_small_blob_that_arrives_damaged_is_fetched_again(origin, monkeypatch):
+    def mock_damaged_read(*arguments):
+        monkeypatch.setattr(source.storage.cluster, "read", read)
+        return SimpleNamespace(blob_data=SimpleNamespace(data=b"damaged"))
+
+    with ClusterEndpoint(origin, 30.0) as source:
+        (record,) = (record for each in source.transactions() for record in each if record.blob)
+        read = source.storage.cluster.read
+        monkeypatch.setattr(source.storage.cluster, "read", mock_damaged_read)
+        with source.read_blob_of(record) as file:
+            assert file.read() == b"content"
+        assert source.storage.cluster.read is read
