@@ -544,3 +544,11 @@ def test_a_cache_with_unreadable_tables_is_replaced(file: CacheFile, path: Path)
     assert other is not None
     assert other.save(filled(), "cluster")
     other.close()
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can change owners")
+def test_root_does_not_give_an_existing_file_to_the_owner_of_its_directory(file: CacheFile, path: Path) -> None:
+    path.touch()
+    os.chown(path.parent, 12345, 12345)
+    assert file.save(filled(), "cluster")
+    assert path.stat().st_uid == 0

@@ -85,7 +85,8 @@ def test_a_late_response_does_not_make_a_replaced_revision_current_again() -> No
     cache = RecordCache()
     cache.start(t(10))
     cache.store(A, b"old", t(5), t(11), t(10))
-    cache.store(A, b"old", t(5), None, t(10))
+    for next_serial in (t(11), None):
+        assert not cache.store(A, b"old", t(5), next_serial, t(10))
     assert cache.load_before(A, t(11)) == Revision(b"old", t(5), t(11))
 
 

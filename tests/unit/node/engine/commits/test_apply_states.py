@@ -46,6 +46,18 @@ def test_an_orphan_below_the_last_tid_is_not_the_current_revision(base):
     assert bool(feed(engine, *commit(40, change(1, base=base), change()))[-1].tid) is (base == 10)
 
 
+def test_an_orphan_stays_hidden_from_the_blob_commit_that_removes_it():
+    engine, transaction = with_orphan(later_pages=2), with_blob(3, b"blob")
+    transaction.checks.add(oid=p64(1), serial=p64(10))
+    assert feed(engine, *commit(30, change(2)), *upload(b"blob"), *commit(40, transaction))[-1].tid
+
+
+def test_the_early_conflict_check_ignores_the_base_serials_of_a_restore():
+    restored = change(1, base=5)
+    restored.tid = p64(10)
+    assert MemoryEngine().commits.find_conflicts(restored) == []
+
+
 @pytest.mark.parametrize("is_cached", [True, False])
 def test_has_serials_accepts_only_the_current_serial(is_cached):
     engine = MemoryEngine()

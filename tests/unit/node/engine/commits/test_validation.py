@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import pytest
 from raftstorage.proto import storage_pb2 as pb
-from raftstorage.proto.oids import RESERVED_RANGE_START
+from raftstorage.proto.oids import NAMED_OID_LIMIT, RESERVED_RANGE_START
 
 from tests.support.engine_commands import change, everything, feed, in_fragments, p64, run
 from tests.support.engines import MemoryEngine
 from tests.unit.node.engine.blob_commands import commit, upload, with_blob
+from tests.unit.node.engine.catalog_commands import apply, create, enable_databases, to
 
 
 def record(**fields) -> pb.Transaction:
@@ -47,3 +48,10 @@ def test_each_defect_alone_rejects_a_transaction(defect):
     before = everything(engine)
     assert rejection in feed(engine, *commands)[-1].rejection
     assert everything(engine) == before
+
+
+@pytest.mark.parametrize("oid", [NAMED_OID_LIMIT - 1, NAMED_OID_LIMIT])
+def test_a_named_database_stores_only_oids_below_its_limit(oid):
+    databases = enable_databases(MemoryEngine().databases)
+    result = apply(databases, create("named"), *to(1, commit(10, change(oid))))[-1]
+    assert result.tid if oid < NAMED_OID_LIMIT else "holds only oids below" in result.rejection

@@ -101,6 +101,12 @@ def test_entry_that_cannot_interleave_aborts_the_sequence(interrupting_command: 
     assert engine.reader.current_serial(p64(1)) is None
 
 
+def test_any_commit_aborts_a_sequence_that_does_not_allow_interleaving() -> None:
+    """Replicas with an older release abort the sequence, and all replicas must agree."""
+    first, end = in_fragments(A, 50, change(1), change(2))
+    assert feed(MemoryEngine(), first, small(B, 20, 9), end)[-1].rejection
+
+
 def test_interleaving_stops_at_the_first_read_check() -> None:
     """Otherwise the final entry would have to repeat all read checks."""
     engine = MemoryEngine()

@@ -100,7 +100,9 @@ def test_state_made_inconsistent_by_a_pack_is_unreadable() -> None:
     follow(engine)
     feed(engine, replicated_commit(10, 1, 2))
     set_site_role(engine, reached=pb.Reached(whole_from=p64(20)))
-    feed(engine, replicated_commit(15, 2), replicated_commit(20, 1))
+    feed(engine, replicated_commit(15, 2))
+    assert not engine.state.pack.tid, "the state at a pack's tid would count as complete"
+    feed(engine, replicated_commit(20, 1))
     with pytest.raises(PackedError):
         engine.reader.load_before(p64(1), p64(16))
     pack(engine, 1, 20)
