@@ -106,3 +106,9 @@ def test_a_partial_file_replaces_only_an_empty_file(tmp_path: Path, is_placehold
     with open_datafs_target(path, None):
         pass
     assert content_of(path) == expected
+
+
+def test_only_a_regular_file_is_a_target(tmp_path: Path) -> None:
+    """A device has the size 0, and must not be taken for an empty Data.fs."""
+    with pytest.raises(CommandError, match=r"is not a Data\.fs"), open_datafs_target(tmp_path, None):
+        pass

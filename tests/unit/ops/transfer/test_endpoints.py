@@ -16,6 +16,7 @@ import ZODB.config
 from persistent.mapping import PersistentMapping
 from raftstorage.client import ClientDisconnected, ClientStorage
 from raftstorage.client.cluster import Cluster
+from raftstorage.client.cluster.calls.filling import read_fill_state
 from raftstorage.ops.output.errors import CommandError
 from raftstorage.ops.transfer.endpoints import Endpoint
 from ZODB.FileStorage import FileStorage
@@ -221,3 +222,13 @@ def test_a_cluster_is_read_without_a_majority_only_on_request(tmp_path, nodes, m
         run_export(tmp_path / "out.fs", nodes.addresses)
     run_export(tmp_path / "out.fs", nodes.addresses, without_majority=True)
     assert content_of(tmp_path / "out.fs") == content_of(path)
+
+
+def test_one_replica_does_not_decide_that_a_source_is_complete(tmp_path, db_address, monkeypatch):
+    def mock_stale_replica(cluster, *, local):
+        return SimpleNamespace(is_complete=local, position=read_fill_state(cluster).position)
+
+    run_import(write_history(tmp_path / "Data.fs", "1: 0"), db_address)
+    monkeypatch.setattr("raftstorage.client.cluster.calls.filling.read_fill_state", mock_stale_replica)
+    with pytest.raises(Exception, match="has not finished"):
+        run_export(tmp_path / "out.fs", db_address)

@@ -175,3 +175,13 @@ def test_create_erases_no_file_that_is_in_use():
         with pytest.raises(CommandError, match="in use"):
             export(TARGETS["create"])
         assert read_files("site") == before
+
+
+def test_create_leaves_the_blobs_and_the_layout_of_a_wrapper_alone():
+    Path("site").mkdir()
+    expected = set()
+    for blobs in (1, 1, 0, 1):
+        replace_source(blobs)
+        export(TARGETS["create in a URI"] + "&blobstorage_layout=lawn")
+        expected |= {each.name for each in Path("source").rglob("*.blob")}
+        assert {each.name for each in Path("site/blobs").glob("*/*.blob")} == expected
