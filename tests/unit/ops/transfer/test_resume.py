@@ -247,17 +247,17 @@ def test_every_export_checks_the_blobs_of_earlier_runs(tmp_path, db_address, wra
 @pytest.mark.parametrize(
     ("history", "sides_with_blob"),
     [
-        pytest.param("1: 0; 2: 1; 3: 1 2", ["source", "target"], id="copied"),
-        pytest.param("1: 0; 2: 1; 3: 1 2", ["source"], id="lost"),
-        pytest.param("1p: 0; 3p: 1 2", ["source"], id="lost after a packed revision"),
-        pytest.param("1p: 0; 4p: 1 2", [], id="removed by a pack"),
+        pytest.param("0: 0; 1:; 2: 1; 3: 1 2", ["source", "target"], id="copied"),
+        pytest.param("0: 0; 1:; 2: 1; 3: 1 2", ["source"], id="lost"),
+        pytest.param("0p: 0; 3p: 1 2", ["source"], id="lost after a packed revision"),
+        pytest.param("0p: 0; 4p: 1 2", [], id="removed by a pack"),
     ],
 )
 def test_the_source_shows_which_encrypted_records_need_a_blob(tmp_path, monkeypatch, history, sides_with_blob):
     monkeypatch.setattr("os.sync", lambda: None)
     monkeypatch.setattr("tests.unit.ops.transfer.histories.pickle_references", lambda: b".encrypted")
     uris = []
-    for side, each in (("source", history), ("target", "1: 0; 2: 1; 3: 1 2")):
+    for side, each in (("source", history), ("target", "0: 0; 1:; 2: 1; 3: 1 2")):
         (blobs := FilesystemHelper(str(tmp_path / side))).create()
         if side in sides_with_blob:
             blobs.getPathForOID(p64(1), create=True)
@@ -426,3 +426,12 @@ def test_an_export_is_compared_in_full_after_the_source_has_lost_a_pack(tmp_path
     before = file.read_bytes()
     assert run_export(file, older).copied.transactions == 1
     assert len(full_comparisons) == 1 and file.read_bytes().startswith(before)
+
+
+def test_an_export_that_fails_before_writing_keeps_the_receipt(tmp_path, db_address, full_comparisons):
+    run_import(write_history(tmp_path / "source.fs", "1: 0"), db_address)
+    run_export(file := tmp_path / "Data.fs", db_address)
+    with mock.patch.object(Target, "end_copy", side_effect=OSError("mock")), pytest.raises(OSError, match="mock"):
+        run_export(file, db_address)
+    run_export(file, db_address)
+    assert not full_comparisons
