@@ -159,6 +159,7 @@ class Teller:
         client, oid = self.clients[0], self._bank.accounts[0][0]
         await asyncio.sleep(CROSSING_DELAY_SECONDS / 2)
         with suppress(ClusterError, Refused):
+            client.begin()
             await client.commit(lambda values: self._add(values, oid, 0), [oid], one_phase=True)
 
     async def _read_cut(self) -> None:
@@ -185,6 +186,7 @@ class Teller:
         """Transfer within one database, so that joint commits also meet conflicts in only one participant."""
         position = self._rng.randrange(len(self.clients))
         payer, payee = self._rng.sample(self._bank.accounts[position], 2)
+        self.clients[position].begin()
         await self.clients[position].commit(
             lambda values: self._add(values, payer, -1) | self._add(values, payee, 1),
             (payer, payee),
@@ -203,6 +205,8 @@ class Teller:
     async def _build_transfer(self, accounts: Sequence[Sequence[bytes]]) -> list[Transaction]:
         """Move money between the first of `accounts` in each database, provided that the others are unchanged."""
         money = self._rng.choice((-1, 1)) * self._rng.randrange(1, 10)
+        for client in self.clients:
+            client.begin()
         return [
             await client.build_transaction(
                 lambda values, oid=oid, share=share: self._add(values, oid, share),  # type: ignore[misc]

@@ -123,6 +123,12 @@ def test_leadership_reaches_a_voter_whose_last_write_was_slow_after_the_next_com
     assert result.counts["slow disks in an idle cluster"], "choose another seed"
 
 
+def test_joint_commits_resume_after_a_pack_has_passed_a_disconnected_client() -> None:
+    trace: list[str] = []
+    assert not Simulation(Plan.draw(33000972), trace.append).run().failure
+    assert any("c16 restarts at" in line for line in trace), "choose another seed"
+
+
 def test_the_checker_accepts_a_restored_nodes_snapshot_that_a_restart_installs() -> None:
     on_started, adopted = InvariantChecker.on_started, []
 
