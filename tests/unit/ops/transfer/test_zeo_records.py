@@ -159,10 +159,22 @@ def test_an_extension_does_not_give_an_emptied_transaction_a_matching_size(key):
             run_copy()
 
 
-def test_the_undo_log_is_read_without_repetitions_and_values_from_extensions():
-    def make_entry(tid, size):
-        return {"id": base64.b64encode(tid), "time": TimeStamp(tid).timeTime(), "size": size}
+def make_entry(tid, size):
+    return {"id": base64.b64encode(tid), "time": TimeStamp(tid).timeTime(), "size": size}
 
+
+def test_the_size_of_a_removed_transaction_does_not_count_for_the_next_transaction(monkeypatch):
+    write_history(FILE, "2: 0")
+    header_bytes = list_records()[0].pos - offsets(FILE)[0]
+    mock_log = [make_entry(make_tid(1), header_bytes)]
+    monkeypatch.setattr(FileStorage, "undoLog", lambda _, first, last: mock_log[first:])
+    with serve():
+        flip_bit(list_records()[0])
+        with pytest.raises(CommandError, match="omitted"):
+            run_copy(verify=False)
+
+
+def test_the_undo_log_is_read_without_repetitions_and_values_from_extensions():
     sizes = {make_tid(4): 100, make_tid(3): "large", make_tid(2): -1, make_tid(1): 1 << 63}
     entries = [make_entry(*each) for each in sizes.items()]
     pages = [[entries[0] | {"id": "AAAAAAAAAAE="}, entries[0]], entries, []]
