@@ -147,7 +147,7 @@ def test_resources_of_a_killed_run_are_cleaned_up(disk_directory: Path) -> None:
     _skip_if(network.namespaces_skip_reason())
     program = (
         "import sys, signal, os; from pathlib import Path\n"
-        "from tests.campaigns.nemesis import disk, network\n"
+        "from tests.campaigns.nemesis import disk; from tests.support import network\n"
         "network.Namespaces(1).__enter__(); disk.SmallDisk(Path(sys.argv[1]), 1 << 20).mount()\n"
         "os.kill(os.getpid(), signal.SIGKILL)"
     )
