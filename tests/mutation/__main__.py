@@ -71,7 +71,7 @@ def parse_arguments() -> argparse.Namespace:
     run.add_argument("--tests", nargs="+", help="run these files or tests instead, and record only a kill")
     for command in (guards, run):
         command.add_argument(
-            "--seconds", type=float, default=DEFAULT_BUDGET_SECONDS, help="of tests for each mutant (default: 60)"
+            "--seconds", type=float, default=DEFAULT_BUDGET_SECONDS, help="test time for each mutant (default: 60)"
         )
         command.add_argument(
             "--baseline", type=Path, help="the baseline's cache (default: `baseline` beside the directory)"

@@ -42,12 +42,7 @@ class DecisionProbes(ast.NodeTransformer):
     """Wraps the operands of the added guards in calls of the module `_probes`, when it visits their tree."""
 
     def __init__(self, tree: ast.Module, text: bytes) -> None:
-        source = Source(text)
-        self._expressions: dict[tuple[int, int], ast.expr] = {}
-        for node in ast.walk(tree):
-            if isinstance(node, ast.expr):
-                span = source.locate(node)
-                self._expressions.setdefault((span.start, span.stop), node)
+        self._expressions = Source(text).index_expressions(tree)
         self._calls: dict[ast.AST, list[str]] = defaultdict(list)
 
     def add(self, guard: Mutant, probe: int) -> None:

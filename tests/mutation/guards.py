@@ -63,19 +63,16 @@ class _Classifier:
     """Finds the kind of guard that a mutant of one module weakens."""
 
     def __init__(self, text: bytes) -> None:
-        source = Source(text)
+        source, tree = Source(text), ast.parse(text)
         self._statements_by_start: dict[int, ast.stmt] = {}
         self._statements_by_end: dict[tuple[int, int], ast.stmt] = {}
-        self._expressions: dict[tuple[int, int], ast.expr] = {}
+        self._expressions = source.index_expressions(tree)
         #: For each condition, the constant that disables it: never exit early, or always do the guarded work.
         self._disabling_values: dict[ast.expr, bool] = {}
-        for node in ast.walk(ast.parse(text)):
+        for node in ast.walk(tree):
             if isinstance(node, ast.stmt):
                 span = source.locate(node)
                 self._statements_by_start[span.start] = self._statements_by_end[span.stop, node.col_offset] = node
-            elif isinstance(node, ast.expr):
-                span = source.locate(node)
-                self._expressions.setdefault((span.start, span.stop), node)
             if isinstance(node, ast.If):
                 self._disabling_values[node.test] = not isinstance(node.body[-1], _EXITS)
             elif isinstance(node, ast.IfExp):

@@ -202,6 +202,15 @@ class Source:
         start = self._offsets[node.lineno - 1] + node.col_offset
         return slice(start, self._offsets[node.end_lineno - 1] + node.end_col_offset)
 
+    def index_expressions(self, tree: ast.AST) -> dict[tuple[int, int], ast.expr]:
+        """Return the outermost expression for each pair of start and end offsets."""
+        expressions = {}
+        for node in ast.walk(tree):
+            if isinstance(node, ast.expr):
+                span = self.locate(node)
+                expressions.setdefault((span.start, span.stop), node)
+        return expressions
+
 
 class _Change(NamedTuple):
     kind: str
