@@ -686,7 +686,7 @@ class Cluster:
         Raises:
             ClientDisconnected: A leader responds, but the invalidations did not arrive within `timeout` seconds.
         """
-        deadline = time.monotonic() + timeout
+        started, deadline = time.perf_counter(), time.monotonic() + timeout
         target = latest = self._latest_tid_query.fetch(self.host_id, self.wait_timeout)
         while latest:
             try:
@@ -696,9 +696,20 @@ class Cluster:
                 if self._closed or time.monotonic() >= deadline:
                     raise
             else:
+                self._record_latency("read_barrier", started)
                 return True
             latest = self._latest_tid_query.fetch(self.host_id, self.wait_timeout)
+        now = time.perf_counter()
+        self.metrics.uncounted_fallbacks.append(now - started)
+        self._publish_metrics_if_due(now)
         return False
+
+    def deliver_linearizable(self, timeout: float) -> None:
+        """Like `deliver_latest`, but raise ClientDisconnected if no leader responds within `wait_timeout`."""
+        started = time.perf_counter()
+        if tid := self.read_point_direct():
+            self._record_latency("read_barrier", started)
+        self.invalidations.wait_for(tid or self.read_point(), timeout)
 
     def _query_latest_tid(self, result: Result[tuple[pb.Event, str]]) -> None:
         call = Call("read_barrier", pb.ReadBarrier())

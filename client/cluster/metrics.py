@@ -69,6 +69,10 @@ class _Families:
         self.refusals = counter(
             "refusals", "Requests that a node rejected temporarily, by reason: busy or storage_full.", "reason"
         )
+        self.barrier_fallbacks = counter(
+            "barrier_fallbacks",
+            "Read barriers that no leader answered, so that a transaction began at a possibly stale snapshot.",
+        )
         self.failovers = counter("failovers", "Leader changes observed.")
         self.disconnects = counter("disconnects", "Connections to replicas that were lost.")
         self.late_replicas = counter(
@@ -251,6 +255,9 @@ class Metrics:
         self.uncounted_calls: collections.defaultdict[str, list[float]] = collections.defaultdict(list)
         #: The same for the inline finishes that committed, which are also counted as commits.
         self.uncounted_finishes: list[float] = []
+        #: The same for the read barriers that no leader answered, which are also counted as fallbacks.
+        self.uncounted_fallbacks: list[float] = []
+        self._barrier_fallbacks = families.barrier_fallbacks.labels(storage)
         #: Returns the storage's connection statistics. May be called from any thread.
         self.connection_stats: Callable[[], ConnectionStats] = lambda: ConnectionStats(0, False)
         self.published_outage = (False, False)
@@ -271,6 +278,9 @@ class Metrics:
         if seconds := _take_all(self.uncounted_finishes):
             self.seconds("finish").observe_all(seconds)
             self.commits.inc(len(seconds))
+        if seconds := _take_all(self.uncounted_fallbacks):
+            self.seconds("read_barrier").observe_all(seconds)
+            self._barrier_fallbacks.inc(len(seconds))
 
     def watch_cache(self, get_stats: Callable[[], CacheStatistics] | None) -> None:
         """Start publishing this storage's cache statistics, or stop if `get_stats` is None."""

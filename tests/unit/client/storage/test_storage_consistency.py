@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import threading
 from collections.abc import Callable
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -77,10 +78,33 @@ def test_concurrent_threads_share_one_query() -> None:
     assert found == [b"t" * 8] * 5
 
 
+def count_barriers(registry: CollectorRegistry) -> tuple[float, float | None]:
+    """Return the number of all barriers of the storage `app`, and the number of fallbacks."""
+    labels = {"storage": "app"}
+    return (
+        registry.get_sample_value("raftstorage_client_call_seconds_count", labels | {"call": "read_barrier"}) or 0,
+        registry.get_sample_value("raftstorage_client_barrier_fallbacks_total", labels),
+    )
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(("consistency", "expected"), [("snapshot", 0), ("latest", 100), ("linearizable", 100)])
+def test_each_barrier_is_counted_once(shared_nodes, registry, consistency, expected):
+    storage = ClientStorage(shared_nodes.addresses, name="app", registry=registry, consistency=consistency)
+    with closing(storage):
+        before, _ = count_barriers(registry)
+        for _ in range(100):
+            storage.sync()
+        assert count_barriers(registry) == (before + expected, 0)
+
+
 def test_without_a_leader_transactions_begin_at_the_known_tid(
     mock_cluster: Any, registry: CollectorRegistry, monkeypatch: pytest.MonkeyPatch, wait_for: Callable[..., Any]
 ) -> None:
-    storage = ClientStorage(mock_cluster.addresses, registry=registry, consistency="latest", wait_timeout=60)
+    storage = ClientStorage(
+        mock_cluster.addresses, name="app", registry=registry, consistency="latest", wait_timeout=60
+    )
+    before, _ = count_barriers(registry)
     tid = mock_cluster.commit_elsewhere(b"\0" * 7 + b"\1")
     storage.sync()
     assert storage.lastTransaction() == tid
@@ -102,6 +126,7 @@ def test_without_a_leader_transactions_begin_at_the_known_tid(
     tid = mock_cluster.commit_elsewhere(b"\0" * 7 + b"\2")
     storage.sync()
     assert storage.lastTransaction() == tid
+    assert count_barriers(registry) == (before + 13, 11)
     storage.close()
 
 
