@@ -26,6 +26,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from raftstorage.node.datadir.identity import NodeDirectory
+from raftstorage.node.diagnostics.notices import LOW_SPACE_RESERVES
 from raftstorage.node.diagnostics.problems import format_problem
 from raftstorage.node.raft.quorum import is_vote_lost
 from raftstorage.node.wal.files import SYSTEM
@@ -190,7 +191,8 @@ class DiskWatcher:
     def is_low_on_space(self) -> bool:
         """Return whether a pack is urgent: writes are being rejected, or less than twice the reserve is free."""
         gauge = self.gauge
-        near = gauge.space.total and gauge.space.free - gauge.pending_bytes < 2 * gauge.reserve  # 0 until measured
+        free = gauge.space.free - gauge.pending_bytes
+        near = gauge.space.total and free < LOW_SPACE_RESERVES * gauge.reserve  # the total is 0 until measured
         return bool(near) or self.level_for_writes() is not SpaceLevel.AMPLE
 
     def _blocking_full_voters(self) -> list[int]:

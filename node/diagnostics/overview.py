@@ -14,6 +14,7 @@ from raftstorage.proto.util.text import format_duration, format_size
 from .databases import DatabaseSummary, summarize_databases
 from .finding import Finding
 from .findings import Health, assess_health, diagnose
+from .notices import list_notices
 from .status import (
     SHORT_ID_LENGTH,
     NodeStatus,
@@ -23,7 +24,6 @@ from .status import (
     find_leader_reply,
     list_replies,
 )
-from .upkeep import list_notices
 
 #: Rates are averaged over a window of this many seconds.
 RATE_WINDOW_SECONDS = 5

@@ -37,7 +37,7 @@ def describe_differences(statuses: Sequence[NodeStatus]) -> Iterator[str]:
             yield f"{option} is {' but '.join(values)}"
 
 
-def list_notices(statuses: Sequence[NodeStatus]) -> list[str]:
+def list_upkeep_notices(statuses: Sequence[NodeStatus]) -> list[str]:
     """Return reminders of upkeep that nobody does. They do not affect the cluster's health."""
     source = find_current_reply(statuses)
     if not source.HasField("upkeep") or source.awaits_restore:

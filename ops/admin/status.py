@@ -10,6 +10,7 @@ from functools import partial
 from raftstorage.node.diagnostics.backups import has_state
 from raftstorage.node.diagnostics.databases import DatabaseSummary, has_names, summarize_databases
 from raftstorage.node.diagnostics.findings import assess_health, diagnose
+from raftstorage.node.diagnostics.notices import list_notices
 from raftstorage.node.diagnostics.overview import (
     DATABASE_COLUMNS,
     JOB_COLUMNS,
@@ -25,7 +26,6 @@ from raftstorage.node.diagnostics.status import (
     leader_of,
     list_versions,
 )
-from raftstorage.node.diagnostics.upkeep import list_notices
 from raftstorage.ops.admin.polling import iter_peers
 from raftstorage.proto import admin_pb2 as pb
 from raftstorage.proto.admin_pb2 import Copy, Followed

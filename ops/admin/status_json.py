@@ -8,13 +8,14 @@ from typing import Any
 from google.protobuf.message import Message
 from raftstorage.node.diagnostics.databases import DatabaseSummary, summarize_databases
 from raftstorage.node.diagnostics.findings import assess_health
+from raftstorage.node.diagnostics.notices import list_notices
 from raftstorage.node.diagnostics.status import (
     NodeStatus,
     find_current_reply,
     has_quorum,
     leader_of,
 )
-from raftstorage.node.diagnostics.upkeep import is_overdue, list_notices
+from raftstorage.node.diagnostics.upkeep import is_overdue
 from raftstorage.proto import SOFTWARE_VERSION
 from raftstorage.proto import admin_pb2 as pb
 

@@ -16,8 +16,8 @@ from persistent.mapping import PersistentMapping
 from raftstorage.client.backup.keys import create_key_file
 from raftstorage.client.cluster.calls import admin
 from raftstorage.node.diagnostics.findings import assess_health, diagnose
+from raftstorage.node.diagnostics.notices import list_notices
 from raftstorage.node.diagnostics.status import NodeStatus
-from raftstorage.node.diagnostics.upkeep import list_notices
 from raftstorage.node.node import Node
 from raftstorage.node.service.admin.cluster_monitor import REQUEST
 from raftstorage.node.upkeep import directories, facts, runner, supervisor

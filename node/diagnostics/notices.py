@@ -1,0 +1,28 @@
+"""Lists the notices of `status`: advice that does not affect the cluster's health. Does no I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+
+from raftstorage.proto.util.text import format_size
+
+from .status import NodeStatus, list_replies
+from .upkeep import list_upkeep_notices
+
+#: A disk is low on space below this multiple of its reserve. Packs and the alert use the same limit.
+LOW_SPACE_RESERVES = 2
+
+
+def list_notices(statuses: Sequence[NodeStatus]) -> list[str]:
+    return [*_describe_low_disks(statuses), *list_upkeep_notices(statuses)]
+
+
+def _describe_low_disks(statuses: Sequence[NodeStatus]) -> Iterator[str]:
+    """Describe each disk that approaches its reserve. Below the reserve, the node reports a problem instead."""
+    for reply in list_replies(statuses):
+        free, reserve = reply.disk_free_bytes, reply.disk_reserve_bytes
+        if reserve <= free < LOW_SPACE_RESERVES * reserve:
+            yield (  # Users' monitors search for the first three words.
+                f"low disk space on node {reply.node_id}: {format_size(free)} free, and it accepts no writes "
+                f"below {format_size(reserve)}. Free up space, or enlarge the disk"
+            )
