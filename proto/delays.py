@@ -67,7 +67,9 @@ _CAUSES = {
     ),
     Delay.DIVERGED: (
         "the backup has another history than the database",
-        "keep that backup, back up to a new location, and run raftstorage unsubscribe {subscriber}",
+        "if the database has lost commits that the backup has, stop the applications and restore the backup "
+        "(docs/operations/restore.md). Otherwise keep that backup, back up to a new location, and run "
+        "raftstorage unsubscribe {subscriber}",
     ),
     Delay.LOCATION_REFUSED: (
         "the job cannot use that location, and saves nothing",

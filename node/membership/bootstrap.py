@@ -173,7 +173,8 @@ async def resolve_identity(directory: NodeDirectory, options: NodeOptions, versi
         )
     raise DirectoryError(
         f"{directory.path} is empty: use --member or --alone to bootstrap a cluster, --join to join "
-        "one, or --standby to wait to be added"
+        "one, or --standby to wait to be added. If you expected data here, do not bootstrap: check the path and "
+        "the mount, and if no node has the data any more, restore the backup (docs/operations/restore.md)"
     )
 
 

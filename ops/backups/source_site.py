@@ -107,7 +107,10 @@ def require_same_database(archive: Archive, cluster: Cluster) -> None:
     """Raise BackupError if the archive is a backup of another database."""
     manifest = archive.manifest
     if manifest.history and cluster.history and not is_backup_of(archive, cluster):
-        raise BackupError(f"{archive.store.name} contains a backup of another database: use an empty location")
+        raise BackupError(
+            f"{archive.store.name} contains a backup of another database: use an empty location. If this database "
+            "was created only because its volume was lost, restore the backup instead (docs/operations/restore.md)"
+        )
 
 
 def needs_adoption(manifest: Manifest, cluster: Cluster) -> bool:
@@ -186,7 +189,9 @@ def check_ancestry(archive: Archive, cluster: Cluster, position: Position) -> Po
         reason = "it is another database, or was rolled back to an older copy"
     raise Diverged(
         f"{location} has {lost}, but the database does not: {reason}. "
-        "Back the database up to an empty location; the existing backup is unchanged"
+        "If you need the backup's later commits, stop the applications and restore the backup "
+        "(docs/operations/restore.md). Otherwise back the database up to an empty location; the existing backup "
+        "is unchanged"
     )
 
 

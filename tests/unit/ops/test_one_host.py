@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+import shlex
+import subprocess
 from pathlib import Path
 
 import pytest
 import yaml
+from raftstorage.node.datadir.disk_space import DiskUsage
 
 from tests.support.commands import ROOT, run_command, run_python
+from tests.support.in_process import Nodes
+from tests.support.manual import read_blocks
 
 SERVICE = yaml.safe_load((ROOT / "docs/examples/one-host/node.yml").read_text())["services"]["raft"]
 
@@ -27,4 +32,23 @@ def test_the_node_refuses_an_empty_volume_at_every_restart(tmp_path: Path) -> No
         arguments = [each.replace(old, new) for each in arguments]
     for _ in range(2):
         done = run_python("-m", "raftstorage.node", *arguments, cwd=tmp_path)
-        assert done.returncode and "is empty" in done.stderr
+        assert done.returncode and "is empty" in done.stderr and "restore the backup" in done.stderr
+
+
+@pytest.mark.integration
+@pytest.mark.nodes(count=1, disk_reserve_bytes=10 << 30)
+def test_the_monitor_reports_a_filling_disk_before_strict_does(nodes: Nodes, tmp_path: Path) -> None:
+    (entry,) = read_blocks("operations/one-host.md", "Monitor the backup", "text")
+    command = entry.split(maxsplit=5)[5].replace("/srv/raft", str(tmp_path))
+    disk = nodes.nodes[1].disk
+    for free_gib, passes_strict, sends_heartbeat in (20, True, True), (19, True, False), (9, False, False):
+        disk._measure = lambda free=free_gib << 30: DiskUsage(free, 1 << 40)  # mocks the file system
+        nodes.run(disk.poll())
+        status = run_command("status", "--strict", "--cluster", nodes.addresses, timeout=60)
+        assert (status.returncode == 0) == passes_strict
+        (tmp_path / "settings.sh").write_text(  # mocks Docker and the monitor
+            f"raftstorage() {{ echo {shlex.quote(status.stdout)}; return {status.returncode}; }}\n"
+            "curl() { echo heartbeat; }\n"
+        )
+        done = subprocess.run(["sh", "-c", command], capture_output=True, text=True, check=False)
+        assert (done.stdout, done.stderr) == ("heartbeat\n" * sends_heartbeat, "")

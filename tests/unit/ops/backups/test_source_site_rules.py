@@ -111,7 +111,7 @@ def test_after_a_pack_a_backup_without_epochs_needs_the_same_timeline(
     ("ancestry", "role", "error", "reason"),
     [
         (Ancestry.AHEAD, {"following": b"id"}, Unavailable, "Wait"),
-        (Ancestry.AHEAD, {}, Diverged, "it is another database"),
+        (Ancestry.AHEAD, {}, Diverged, "it is another database.* restore the backup"),
         (Ancestry.DIVERGED, {"following": b"id"}, Diverged, "it is another database"),
         (Ancestry.DIVERGED, {"takeover": b"id"}, Diverged, "forced failover"),
         (Ancestry.UNKNOWN, {"following": b"id"}, Diverged, "no epoch in common"),
