@@ -377,7 +377,7 @@ class Node:
             upkeep, self.driver, self.identity.cluster_id, self._storage.services, runner, self._clock
         )
         self.metrics.watch_installation(self._describe_installation)
-        self.metrics.registry.register(UpkeepCollector(upkeep.settings, supervisor.read_state))
+        self.metrics.registry.register(UpkeepCollector(supervisor.read_state, supervisor.has_differing_options))
         return supervisor
 
     def _record_clean_stop(self, error_type: type[BaseException] | None, *_: object) -> None:

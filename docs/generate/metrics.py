@@ -35,7 +35,7 @@ application must serve that registry itself. The `storage` label is the storage'
 def render() -> list[str]:
     node = NodeMetrics()
     node.registry.register(TierCollector(lambda: None, TierReader()))
-    node.registry.register(UpkeepCollector({}, lambda: UpkeepState(jobs=[UpkeepJob(name="example")])))
+    node.registry.register(UpkeepCollector(lambda: UpkeepState(jobs=[UpkeepJob(name="example")]), bool))
     subscribers = [Subscription(name="example", tried=1)]
     node.watch_databases(
         lambda: [

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from raftstorage.proto import admin_pb2 as pb
-from raftstorage.proto.settings.upkeep import BACKUP, IDLE_STATE, PACK
+from raftstorage.proto.settings.upkeep import BACKUP, IDLE_STATE, PACK, is_option_relevant
 from raftstorage.proto.site_role import has_unfenced_source
 
 from .databases import summarize_databases
 from .installation import Adviser
-from .status import NodeStatus, find_current_reply, list_replies
+from .status import NodeStatus, find_current_reply, list_replies, list_voters
 
 #: A notice names at most this many databases.
 MAX_NAMED_DATABASES = 5
@@ -24,6 +24,7 @@ def describe_differences(statuses: Sequence[NodeStatus]) -> Iterator[str]:
     """Describe each option on which the members disagree. A member that is down has its last known settings."""
     source = find_current_reply(statuses)
     members = {source.node_id, *(peer.node_id for peer in source.peers)}
+    learners = members - list_voters(source)
     settings = {node: each.options for node, each in source.upkeep.state.members.items()}
     for reply in list_replies(statuses):
         if reply.cluster_id == source.cluster_id and reply.node_id in members:
@@ -31,7 +32,8 @@ def describe_differences(statuses: Sequence[NodeStatus]) -> Iterator[str]:
     for option in sorted({option for each in settings.values() for option in each}):
         nodes: dict[str, list[str]] = {}
         for node in sorted(settings):
-            nodes.setdefault(settings[node].get(option, "unset"), []).append(str(node))
+            if is_option_relevant(option, is_learner=node in learners):
+                nodes.setdefault(settings[node].get(option, "unset"), []).append(str(node))
         if len(nodes) > 1:
             values = (f"{value} on node{'s' * (len(ids) > 1)} {', '.join(ids)}" for value, ids in nodes.items())
             yield f"{option} is {' but '.join(values)}"

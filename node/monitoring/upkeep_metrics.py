@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterator
 
 from prometheus_client.core import GaugeMetricFamily, Metric
 from prometheus_client.registry import Collector
@@ -24,10 +24,10 @@ _GAUGES: tuple[tuple[str, str, Callable[[UpkeepJob], float]], ...] = (
 
 
 class UpkeepCollector(Collector):
-    """Exports the state of the jobs. `settings` are this node's. `state` is called in the HTTP thread."""
+    """Exports the state of the jobs. Both functions are called in the HTTP thread."""
 
-    def __init__(self, settings: Mapping[str, str], state: Callable[[], UpkeepState]) -> None:
-        self._settings = dict(settings)
+    def __init__(self, state: Callable[[], UpkeepState], has_differing_options: Callable[[], bool]) -> None:
+        self._has_differing_options = has_differing_options
         self._state = state
 
     def collect(self) -> Iterator[Metric]:
@@ -37,9 +37,9 @@ class UpkeepCollector(Collector):
             for job in state.jobs:
                 family.add_metric([job.name], float(read(job)))
             yield family
-        recorded = [dict(each.options) for each in state.members.values()] or [{}]
         yield GaugeMetricFamily(
             "raftstorage_upkeep_settings_differ",
-            "1 while this node's upkeep options differ from those that the leader has recorded for any member",
-            value=float(any(each != self._settings for each in recorded)),
+            "1 while this node's upkeep options differ from those that the leader has recorded for any member. "
+            "On a learner, only the options for offloading count",
+            value=float(self._has_differing_options()),
         )

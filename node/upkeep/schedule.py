@@ -4,7 +4,7 @@ A continuous job runs all the time. Heavy jobs start at the configured time of d
 next run follows from its last success, so any number of missed runs is made up by one run.
 
 If the backup's store allows only one writer, the backup pauses for the prune. The prune stays a job of its own, so
-that it still needs the members' agreement, a successful backup and the trusted time.
+that it still needs the voters' agreement, a successful backup and the trusted time.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ from raftstorage.proto.settings.upkeep import (
     PACK,
     PRUNE,
     VERIFY,
+    is_option_relevant,
 )
 
 HOUR_SECONDS = 3600
@@ -51,7 +52,8 @@ class JobKind(NamedTuple):
         is_continuous: The job runs until it is stopped.
         has_interval: The value of `option` is the number of days between runs, which is otherwise 1.
         location_option: The option that names the job's store. A new store starts a new record.
-        deletes_by: The options that decide what the job deletes. All members must agree on them.
+        deletes_by: The options that decide what the job deletes. The members must agree on them, as far as
+            `is_option_relevant` says.
         follows_backup: If a backup is configured, the job waits for its first pass.
         runs_at_any_site: The job concerns this cluster's own storage, so a secondary or fenced site runs it too.
         grace_seconds: How late a success may be before the job is overdue.
@@ -101,6 +103,7 @@ class Observation:
         monotonic: The leader's monotonic clock, in seconds.
         stopping: The jobs that were stopped on this node, and whose processes have not exited yet.
         is_single_writer: See `UpkeepOptions`.
+        learners: The `members` that have no vote.
     """
 
     now: float
@@ -113,6 +116,11 @@ class Observation:
     confirmed_at: float = 0.0
     stopping: Collection[str] = ()
     is_single_writer: bool = False
+    learners: Collection[int] = ()
+
+    def list_concerned(self, option: str) -> list[int]:
+        """Return the members whose value of `option` matters."""
+        return [node for node in self.members if is_option_relevant(option, is_learner=node in self.learners)]
 
 
 def restart_delay(exits: int) -> float:
@@ -229,16 +237,19 @@ class Schedule:
             self.trusted_time = min(seen.now, max(seen.confirmed_at, self.trusted_time + rate * elapsed))
 
     def _update_jobs(self, seen: Observation) -> None:
-        """Keep a record of each job that any member has, so that it becomes overdue under any leader."""
+        """Keep a record of each job that any voter has, so that it becomes overdue under any leader."""
         known = self._members | {node: each for node, each in seen.members.items() if each is not None}
         self._members = {node: each for node, each in known.items() if node in seen.members}
         previous, self._jobs = self._jobs, {}
         for name, kind in JOBS.items():
-            if any(kind.option in each for each in self._members.values()):
+            if self._is_set_anywhere(kind.option, seen):
                 job, location = previous.get(name), self._settings.get(kind.location_option, "")
                 if job is None or location not in ("", job.location):
                     job = UpkeepJob(name=name, location=location, since=seen.now)
                 self._jobs[name] = job
+
+    def _is_set_anywhere(self, option: str, seen: Observation) -> bool:
+        return any(option in self._members.get(node, ()) for node in seen.list_concerned(option))
 
     def _update_times(self, job: UpkeepJob, now: float) -> None:
         # A leader whose clock was far ahead must not postpone the job until that time.
@@ -272,7 +283,7 @@ class Schedule:
             return "not configured on the leader"
         if kind.deletes_by and (reason := self._find_disagreement(kind, seen)):
             return reason
-        is_encrypted = any("backup-key-file" in each for each in self._members.values())
+        is_encrypted = self._is_set_anywhere("backup-key-file", seen)
         if job.name == BACKUP and is_encrypted and not (job.has_passed or "backup-key-file" in self._settings):
             return "paused: the leader has no backup-key-file"
         if job.name == PRUNE and seen.is_single_writer and BACKUP in seen.separate:
@@ -291,10 +302,10 @@ class Schedule:
         return f"waits for {heavy[0]}" if heavy and not kind.is_continuous else ""
 
     def _find_disagreement(self, kind: JobKind, seen: Observation) -> str:
-        for node in seen.members:
-            if node not in self._members:
-                return f"paused: the settings of node {node} are unknown"
-            for option in kind.deletes_by:
+        for option in kind.deletes_by:
+            for node in seen.list_concerned(option):
+                if node not in self._members:
+                    return f"paused: the settings of node {node} are unknown"
                 if self._members[node].get(option) != self._settings.get(option):
                     return f"paused: {option} differs on node {node}"
         return ""

@@ -29,7 +29,14 @@ from raftstorage.node.upkeep.runner import JobRunner
 from raftstorage.node.upkeep.schedule import JOBS, Observation, Schedule, list_unscheduled, restart_delay
 from raftstorage.proto import UPKEEP_LEVEL
 from raftstorage.proto.admin_pb2 import StatusRequest, UpkeepSettings, UpkeepState, UpkeepStatus
-from raftstorage.proto.settings.upkeep import ERROR_REPORT, FOLLOW, MAX_TIME_RATE, OFFLOAD, PASS_REPORT
+from raftstorage.proto.settings.upkeep import (
+    ERROR_REPORT,
+    FOLLOW,
+    MAX_TIME_RATE,
+    OFFLOAD,
+    PASS_REPORT,
+    is_option_relevant,
+)
 from raftstorage.proto.storage_pb2 import CatalogCommand, Command
 from raftstorage.proto.tids import tid_to_seconds
 
@@ -95,6 +102,20 @@ class Supervisor:
     def read_state(self) -> UpkeepState:
         """Return the state that is recorded in the log. Thread-safe."""
         return UpkeepState.FromString(self._driver.databases.catalog.upkeep)
+
+    def has_differing_options(self) -> bool:
+        """Return whether this node's options differ from the recorded options of any member. Thread-safe."""
+        own, own_id, learners = self._options.settings, self._driver.node_id, self._list_learners()
+        recorded = {node: dict(each.options) for node, each in self.read_state().members.items()} or {own_id: {}}
+        return any(
+            is_option_relevant(option, is_learner=node in learners or own_id in learners)
+            for node, settings in recorded.items()
+            for option, _ in own.items() ^ settings.items()
+        )
+
+    def _list_learners(self) -> frozenset[int]:
+        membership = self._driver.membership
+        return membership.learners - membership.outgoing
 
     def _read_latest_state(self) -> UpkeepState:
         return self.read_state() if self._term is None else self._term.schedule.state
@@ -204,6 +225,7 @@ class Supervisor:
             confirmed_at=databases.default.state.periods.confirmed_at,
             stopping=[name for name, each in processes.items() if each.is_cancelled],
             is_single_writer=self._options.is_single_writer,
+            learners=self._list_learners(),
         )
         wanted = term.schedule.plan(seen)
         # A job extrapolates the trusted time that it started with. After a suspend or a confirmation, that would

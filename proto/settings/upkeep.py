@@ -40,6 +40,15 @@ MAX_REPORT_CHARS = 500
 CONTINUOUS_JOBS = (BACKUP, OFFLOAD, FOLLOW)
 
 
+def is_option_relevant(option: str, *, is_learner: bool) -> bool:
+    """Return whether a member's value of an upkeep option matters to the cluster.
+
+    A learner never leads, so it runs no job. But it drops offloaded blobs like every node, and must then read them
+    from the same store. A node reports its `blob-store` only together with `offload-after`.
+    """
+    return not is_learner or option in ("blob-store", "offload-after")
+
+
 def select_collectable(names: Mapping[int, str], chosen: Collection[str]) -> set[str]:
     """Return the databases in which a scheduled pack may collect garbage, given all their `names` by number.
 

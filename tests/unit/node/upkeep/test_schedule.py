@@ -155,6 +155,31 @@ def test_nothing_is_deleted_under_an_option_that_differs_on_a_node_that_is_down(
     assert job in cluster.run_day()
 
 
+@pytest.mark.parametrize(
+    ("settings", "paused_as_learner", "paused_as_voter"),
+    [
+        (SETTINGS, "", ""),
+        (None, "offload", "offload pack prune"),
+        ({}, "offload", "offload pack prune"),
+        (upkeep(blob_store="/s", offload_after="1d").settings, "", "pack prune"),
+        (SETTINGS | {"pack-days": "30"}, "", "pack"),
+        (SETTINGS | {"blob-store": "/other"}, "offload", "offload"),
+    ],
+)
+def test_a_learner_can_pause_only_the_offloader_until_its_promotion(settings, paused_as_learner, paused_as_voter):
+    cluster = MockCluster()
+    cluster.members[4] = settings
+    assert JOBS.keys() - cluster.run_day(learners=[4]) == set(paused_as_learner.split())
+    cluster.step()
+    assert {"offload", "pack", "prune"} - cluster.run_day() == set(paused_as_voter.split())
+
+
+def test_a_job_that_only_a_learner_has_is_never_overdue():
+    cluster = MockCluster(upkeep(backup="/b").settings)
+    cluster.members[4] = upkeep(backup="/b", pack_days="7").settings
+    assert "pack" not in cluster.run_day(learners=[4]) and not cluster.overdue()
+
+
 def test_a_node_that_is_down_blocks_deletions_only_if_its_settings_are_unknown():
     cluster = MockCluster()
     cluster.members[3] = None

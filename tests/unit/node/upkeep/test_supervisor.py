@@ -151,6 +151,25 @@ def test_a_periodic_job_is_heavy_while_it_runs(site):
     site.wait_for(site.leader._supervisor.is_job_heavy)
 
 
+def test_missing_options_pause_jobs_and_are_reported_only_on_a_voter(site):
+    def observe():
+        registries = [node.metrics.registry for node in site.nodes.nodes.values()]
+        return {
+            *(site.jobs("state").get(name, "").startswith("paused") for name in ("pack", "prune")),
+            *(each.get_sample_value("raftstorage_upkeep_settings_differ") == 1 for each in registries),
+            "options differ" in str(diagnose(site.statuses())),
+        }
+
+    site.start(3, backup="/b", backup_keep="7d", pack_days="7")
+    follower = site.nodes.wait_for_leader() % 3 + 1
+    site.nodes.stop(follower)
+    site.configure()
+    site.nodes.start(follower)
+    site.wait_for(lambda: observe() == {True})
+    site.command("member", "demote", str(follower))
+    site.wait_for(lambda: observe() == {False})
+
+
 def test_the_schedule_and_the_settings_survive_leader_changes_and_restarts(site):
     site.start(3, backup="/secret", pack_days="7")
     site.wait_for(lambda: site.jobs("last_success").get("backup"))
