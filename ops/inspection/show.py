@@ -6,6 +6,7 @@ from collections.abc import Iterator, Sequence
 from typing import Any
 
 from raftstorage.client import ClientStorage
+from raftstorage.client.storage.history.snapshot_reader import SnapshotReader
 from raftstorage.ops.output.errors import CommandError
 from raftstorage.proto.tids import AFTER_ALL_TIDS, format_tid_time, next_tid, parse_oid, parse_tid
 from raftstorage.proto.util.text import format_count
@@ -57,6 +58,8 @@ def _describe_object(storage: ClientStorage, oid: bytes, at: bytes | None, revis
             "next": following.hex() if following else None,
         }
         shown |= _describe_record(data)
+        if blob := SnapshotReader(storage.cluster, serial).blob_info(oid, serial):
+            shown["blob_size"], _ = blob
     shown["history"] = [
         {
             "tid": each.tid.hex(),
@@ -145,6 +148,8 @@ def _format_object(found: dict[str, Any]) -> Iterator[str]:
         yield f"object {found['oid']}  {found['class']}"
         following = f", then changed by {found['next']}" if found["next"] else ""
         yield f"{found['size']:,} bytes since {found['tid']}  {found['time']}{following}"
+        if "blob_size" in found:
+            yield f"blob of {format_count(found['blob_size'], 'byte')}"
         if "problem" in found:
             yield found["problem"]
         rows = []
