@@ -98,7 +98,8 @@ class BaseStorage(ConflictResolvingStorage):
 
         Returns:
             A dictionary for each transaction, with `id`, `time` (seconds since 1970), `user_name`, `description`
-            (bytes) and the items of the transaction's extension.
+            (bytes) and the items of the transaction's extension. FileStorage's key `size` is None, because a
+            transaction's size is not stored.
         """
         if last < 0:
             last = first - last

@@ -219,6 +219,7 @@ def describe(head: pb.CommittedTransaction) -> Description:
         "time": TimeStamp(head.tid).timeTime(),
         "user_name": head.user,
         "description": head.description,
+        "size": None,  # unknown without reading every record, but Substance D's Undo tab needs the key
         **extension,
     }
 

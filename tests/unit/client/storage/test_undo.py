@@ -198,6 +198,7 @@ def test_undo_log_is_sliced_as_in_filestorage(storage: ClientStorage) -> None:
         "time": TimeStamp(tids[-1]).timeTime(),
         "user_name": b"u2",
         "description": b"",
+        "size": None,
         "n": 29,
     }
 
