@@ -1,8 +1,10 @@
 """Every way to read a segment returns what was written, wherever its frames and index blocks end."""
 
+from contextlib import suppress
 from itertools import product
 
 import pytest
+import zstandard
 from raftstorage.client.backup import segment
 from raftstorage.client.backup.segment import (
     BlobInfo,
@@ -99,6 +101,34 @@ def test_a_changed_byte_or_a_wrong_size_is_detected(tmp_path):
             open_segment(path, summary).check()
         with pytest.raises(Corrupt):
             list(open_segment(path, summary).read_all())
+
+
+@pytest.mark.parametrize("damage", ["a flipped bit", "zeros", "a flipped bit in a frame that denies its checksum"])
+def test_a_partial_read_of_a_damaged_file_is_right_or_refused(tmp_path, rng, monkeypatch, damage):
+    """These reads do not compare the file's digest, so they rely on the checksum of each frame."""
+    monkeypatch.setattr(segment, "FRAME_BYTES", 1)
+    revision = Revision(OIDS[1], rng.randbytes(20), blob=BlobInfo(bytes(32), 1, 2))
+    items = [TransactionHeader(TIDS[1]), revision]
+    summary = write_segment(path := tmp_path / "segment", items)
+    intact = path.read_bytes()
+    reads = [
+        (lambda file: list(file.items(Z64, TIDS[1])), items),
+        (lambda file: file.find_header(TIDS[1]), items[0]),
+        (lambda file: file.load(file.find(OIDS[1], TIDS[2])), revision),
+        (lambda file: [entry[:2] for entry in file.index_entries()], [(OIDS[1], TIDS[1])]),
+        (lambda file: list(file.blobs()), [(bytes(32), 1)]),
+        (lambda file: file.last_transaction(TIDS[2]), TIDS[1]),
+        (Segment.highest_oid, OIDS[1]),
+    ]
+    for at in range(len(intact)):
+        data = bytearray(intact)
+        data[at] = 0 if damage == "zeros" else data[at] ^ 1 << rng.randrange(8)
+        if "checksum" in damage:
+            data[intact.rindex(zstandard.FRAME_HEADER, 0, at + 4) + 4] &= ~4
+        path.write_bytes(data)
+        for read, expected in reads:
+            with suppress(Corrupt):
+                assert read(open_segment(path, summary)) == expected, at
 
 
 def test_a_list_of_oids_is_a_sequence():
