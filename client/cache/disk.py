@@ -34,6 +34,8 @@ _LOCK_TIMEOUT_SECONDS = 5.0
 _SQLITE_HEADER = b"SQLite format 3\0"
 #: SQLite's application id, and its offset in the header. It identifies a cache file whose tables are unreadable.
 _APPLICATION_ID, _APPLICATION_ID_OFFSET = b"RSrc", 68
+#: With the reserved bytes that follow it, the application id also identifies a file whose first bytes are corrupt.
+_SIGNATURE = _APPLICATION_ID + bytes(20)
 _SCHEMA = """
     DROP TABLE IF EXISTS meta;
     DROP TABLE IF EXISTS record;
@@ -57,6 +59,20 @@ class CacheOrigin(NamedTuple):
 
 class CacheFileError(Exception):
     """The cache file is corrupt or was written by another process."""
+
+
+#: What a corrupt file can raise. Its schema may give any column any type, its lengths may exceed all memory, and
+#: SQLite's error messages quote its bytes, which may not be UTF-8.
+_CONTENT_ERRORS = (
+    CacheFileError,
+    sqlite3.Error,
+    ValueError,
+    TypeError,
+    AttributeError,
+    OverflowError,
+    MemoryError,
+)
+_FILE_ERRORS = (*_CONTENT_ERRORS, OSError)
 
 
 class _Metadata(NamedTuple):
@@ -130,7 +146,7 @@ class CacheFile:
             with closing(self._connect()) as database:
                 metadata = _read_metadata(database)
                 contents = _read_records(database, metadata)
-        except (CacheFileError, sqlite3.Error, OSError) as error:
+        except _FILE_ERRORS as error:
             log.warning("discarding the unusable cache file %s: %s", self._path, error)
             with suppress(OSError):  # the next save will fail too, and log the error
                 self._remove()
@@ -151,10 +167,10 @@ class CacheFile:
         try:
             try:
                 self._write(metadata, cache, dirty)
-            except (CacheFileError, sqlite3.DatabaseError):
+            except _CONTENT_ERRORS:
                 self._remove()  # the file is corrupt, or another process wrote to it
                 self._write(metadata, cache, None)
-        except (sqlite3.Error, OSError) as error:
+        except _FILE_ERRORS as error:
             log.warning("failed to save the cache file %s: %s", self._path, error)
             return False
         return True
@@ -212,22 +228,24 @@ def _is_foreign(path: Path) -> bool:
     """Return whether `path` holds anything but a cache, which would be lost when the cache is rewritten."""
     try:
         with path.open("rb") as file:
-            if (data := file.read(len(_SQLITE_HEADER))) != _SQLITE_HEADER:
+            data = file.read(_APPLICATION_ID_OFFSET + len(_SIGNATURE))
+            if data[_APPLICATION_ID_OFFSET:] == _SIGNATURE:
+                return False
+            if not data.startswith(_SQLITE_HEADER):
                 while data and not data.strip(b"\0"):  # a power failure can leave only zeros
                     data = file.read(1 << 20)
                 return bool(data)
-            file.seek(_APPLICATION_ID_OFFSET)
-            if file.read(len(_APPLICATION_ID)) == _APPLICATION_ID:
+            if data.startswith(_APPLICATION_ID, _APPLICATION_ID_OFFSET):
                 return False
         # An immutable database is read without locks, and its journal stays untouched. The tables of a new
         # database may be only in that journal.
         tables = _list_tables(f"{path.as_uri()}?immutable=1") or _list_tables(f"{path.as_uri()}?mode=rw")
     except FileNotFoundError:
         return False
-    except (OSError, sqlite3.Error):  # the file is unreadable or corrupt, or another program has locked it
+    except _FILE_ERRORS:  # the file is unreadable or corrupt, or another program has locked it
         return True
     # Older releases set no application id.
-    return bool(tables) and not (tables.keys() == {"meta", "record"} and "serial BLOB" in tables["record"])
+    return bool(tables) and not (tables.keys() == {"meta", "record"} and "serial BLOB" in str(tables["record"]))
 
 
 def _list_tables(uri: str) -> dict[str, str]:

@@ -414,6 +414,36 @@ def test_flipped_bits_are_detected(file: CacheFile, path: Path, caplog: pytest.L
     assert noticed > 10
 
 
+@pytest.mark.parametrize("is_open", [False, True])
+@pytest.mark.parametrize(
+    ("old", "new"),
+    [
+        (b"SQLite format", b"SQLite f\0rmat"),
+        (b"RSrc", b"RSrb"),
+        (b"ROWID", b"\xd2OWID"),  # SQLite's error message is then not UTF-8
+        (b"oid INTEGER", b"oid INTEGES"),  # every oid is then NULL
+        (b"serial BLOB NOT NULL, crc32c", b"crc32c BLOB NOT NULL, serial"),
+        (b"TABLE meta", b"TABLE m\xe5ta"),
+    ],
+)
+def test_a_file_with_a_corrupt_header_or_schema_is_replaced(
+    path: Path, old: bytes, new: bytes, is_open: bool
+) -> None:
+    cache, file = filled(), CacheFile.open(path)
+    assert file is not None and file.save(cache, "cluster") and old in path.read_bytes()
+    path.write_bytes(path.read_bytes().replace(old, new))
+    if is_open:
+        cache.invalidate(t(1000), list(cache)[:1])
+        assert file.save(cache, "cluster")
+    file.close()
+    file = CacheFile.open(path)
+    assert file is not None
+    with closing(file):
+        if file.load(loaded := RecordCache()) is None:
+            assert not current(loaded) and file.save(cache, "cluster") and file.load(loaded)
+        assert current(loaded) == current(cache)
+
+
 def test_a_full_disk_only_fails_the_save(
     file: CacheFile, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
