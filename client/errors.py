@@ -140,7 +140,15 @@ class UploadExpired(ClusterError, TransientError):  # type: ignore[misc]
     """The cluster discarded a blob upload before its commit. Nothing was changed; retry the transaction."""
 
 
-class BlobDamaged(ClusterError):
+class DataCorrupt(ClusterError):
+    """The requested data is corrupt, and no reachable replica has an intact copy.
+
+    The object may well exist, so do not treat it as missing. Other objects remain readable. `raftstorage status`
+    says how to repair the nodes.
+    """
+
+
+class BlobDamaged(DataCorrupt):
     """No reachable replica has an intact copy of a blob."""
 
 

@@ -8,11 +8,11 @@ from __future__ import annotations
 from collections.abc import Generator, Set
 from typing import NamedTuple, Protocol
 
-from raftstorage.client.errors import BlobDamaged
 from raftstorage.proto import BLOB_CHUNK_BYTES, LARGE_CHUNK_BYTES
 from raftstorage.proto import storage_pb2 as pb
 
 from .balancer import Leadership, Replica
+from .corruption import CorruptionReports
 from .retry import (
     LEADER_RETRY_REASONS,
     OVERLOAD_REASONS,
@@ -251,9 +251,9 @@ class Sink(Protocol):
 class Download:
     """Downloads the blob of one revision into `sink`, in order. The sink verifies the checksum.
 
-    Replicas whose address is in `excluded`, or that send inconsistent pieces, are skipped. The flow raises
-    BlobDamaged if no other replica is left, and ClientDisconnected or StorageBusy after `timeout` seconds without
-    progress.
+    Replicas whose address is in `excluded`, or that send inconsistent pieces, are skipped, and count as corrupt.
+    The flow raises BlobDamaged as `corruption.py` describes, and otherwise ClientDisconnected or StorageBusy after
+    `timeout` seconds without progress.
     """
 
     def __init__(
@@ -273,7 +273,8 @@ class Download:
         self._at_least = at_least
         self._sink = sink
         self._timeout = timeout
-        self._corrupt = set(excluded)  # addresses of the replicas whose copy is corrupt
+        self._excluded = set(excluded)  # addresses of the replicas that have sent wrong data
+        self._reports: dict[str, pb.Failure] = {}  # from the replicas that cannot read the next piece
         self._backoff = Backoff()
         self._size_and_crc: tuple[int, int] | None = None  # set from the first response
         self._received = 0
@@ -291,18 +292,20 @@ class Download:
         busy_until: dict[str, float] = {}  # when each busy replica may be retried, by address
         last = pb.Failure()
         while True:
-            if clock() >= self._deadline:
-                if self._corrupt:
-                    raise BlobDamaged(self._error_message("no reachable replica has an intact copy"))
+            is_overdue = clock() >= self._deadline
+            corrupt = CorruptionReports(dict.fromkeys(self._excluded, pb.Failure()) | self._reports)
+            if corrupt and (is_overdue or corrupt.is_unanimous(table)):
+                raise corrupt.create_error(
+                    Call("load_blob", pb.LoadBlob(oid=self._oid, serial=self._serial)), table
+                )
+            if is_overdue:
                 raise (
                     leader_timeout_error(last, "a download", table)
                     if busy_until
                     else read_timeout_error("a download", table)
                 )
-            target = table.choose_reader(self._at_least, tried | self._corrupt)
+            target = table.choose_reader(self._at_least, tried | self._excluded)
             if target is None:
-                if self._corrupt and self._corrupt.issuperset(table.replicas):
-                    raise BlobDamaged(self._error_message("no replica has an intact copy"))
                 if failing and all(replica.address in failing for replica in table.connected()):
                     return pb.Event(failure=last)
                 until = min(self._deadline, clock() + self._backoff.next(self._random))
@@ -314,7 +317,7 @@ class Download:
             self._attempt += 1
             if self._attempt > 1:
                 self._context.count_retry("download")
-            response = yield from self._download_from(target, tried | self._corrupt)
+            response = yield from self._download_from(target, tried | self._excluded)
             if response is None:
                 continue
             if not response.HasField("failure"):
@@ -322,8 +325,10 @@ class Download:
             last = response.failure
             if last.reason not in READ_RETRY_REASONS:
                 return response
-            if last.reason == pb.INTERNAL:
-                failing.add(target.address)  # its copy may be corrupt, so try another replica
+            if last.is_corrupt:
+                self._reports[target.address] = last
+            elif last.reason == pb.INTERNAL:
+                failing.add(target.address)  # the other replicas may not have its problem
             elif last.reason == pb.BUSY:
                 self._context.count_rejection(last.reason)
                 busy_until[target.address] = clock() + retry_after_seconds(last, self._random)
@@ -370,7 +375,7 @@ class Download:
                 piece = outcome.event.blob_data
                 data = piece.data  # each access to the field copies the data
                 if not self._accept_piece(offset, piece, len(data)):
-                    self._corrupt.add(target.address)
+                    self._excluded.add(target.address)
                     return None
                 out_of_order[offset] = data
                 while (following := out_of_order.pop(self._received, None)) is not None:
@@ -408,14 +413,12 @@ class Download:
     def _deliver(self, data: bytes, address: str) -> None:
         self._sink.put(data, address)
         self._received += len(data)
+        self._reports.clear()
         self._deadline = self._clock() + self._timeout
         self._backoff.reset()
 
     def _poll_seconds(self) -> float:
         return max(0.0, min(self._deadline - self._clock(), 1.0))
-
-    def _error_message(self, reason: str) -> str:
-        return f"cannot load the blob of object {self._oid.hex()} at {self._serial.hex()}: {reason}"
 
 
 def _encode_attempt(attempt: int, offset: int) -> int:

@@ -20,6 +20,7 @@ from collections.abc import Callable
 from raftstorage.proto import storage_pb2 as pb
 
 from .balancer import Replica
+from .corruption import CorruptionReports, narrow_call
 from .payload import NO_PARTS
 from .retry import (
     READ_RETRY_REASONS,
@@ -89,9 +90,9 @@ def load_flow(
     learn that later transactions are committed.
     """
 
-    def lagging() -> Call:
+    def lagging(call: Call) -> Call:
         less = pb.LoadBefore()
-        less.CopyFrom(request)
+        less.CopyFrom(call.message)
         if unchanged_since is not None:
             less.at_least = unchanged_since(request.oid, request.at_least)
             less.ClearField("siblings")  # the siblings may have changed after that tid
@@ -108,7 +109,7 @@ def read_flow(
     timeout: float,
     *,
     leader_first: bool = False,
-    lagging: Callable[[], Call] | None = None,
+    lagging: Callable[[Call], Call] | None = None,
 ) -> Flow:
     """Send `call` to any replica that has applied `at_least`, and return the first usable response.
 
@@ -117,8 +118,9 @@ def read_flow(
     to carry it twice. After trying all replicas, the flow backs off and starts over. A busy replica is not retried
     before the time that it requested.
 
-    `leader_first` prefers the leader. `lagging` builds the call for a replica that is not known to have applied
-    `at_least`. Raises ClientDisconnected or StorageBusy after `timeout` seconds.
+    `leader_first` prefers the leader. `lagging` adapts the call for a replica that is not known to have applied
+    `at_least`. Raises ClientDisconnected or StorageBusy after `timeout` seconds, or DataCorrupt as
+    `corruption.py` describes.
     """
     progress = _Read(context, call, at_least, timeout, leader_first, lagging)
     step = progress.choose_step()
@@ -140,6 +142,8 @@ class _Read:
     _last_busy: pb.Failure | None = None
     _backoff: Backoff | None = None  # created for the first pause, which most calls never reach
     _had_internal_error: frozenset[str] = frozenset()
+    _corrupt: CorruptionReports | None = None  # the reports about the current call, if there are any
+    _narrowings = 0  # sent as the attempt number, to recognize reports about an earlier, wider call
 
     def __init__(
         self,
@@ -148,7 +152,7 @@ class _Read:
         at_least: bytes,
         timeout: float,
         leader_first: bool,
-        lagging: Callable[[], Call] | None,
+        lagging: Callable[[Call], Call] | None,
     ) -> None:
         self._context = context
         self._call = call
@@ -178,6 +182,8 @@ class _Read:
                 at_least, self._tried, leader_first=self._leader_first, leader_last=call.kind in SCAN_CALLS
             )
         if target is None:
+            if self._corrupt and self._narrow(self._corrupt):
+                return self.choose_step()
             self._state = WAITING if self._outstanding else PAUSING
             is_hopeful = any(each.address in self._outstanding and not each.is_late for each in table.connected())
             seconds = min(left, MAX_WAIT_SECONDS if is_hopeful else self._choose_pause())
@@ -188,17 +194,30 @@ class _Read:
         self._state, self._target, self._has_sent = ASKING, target, True
         self._tried.add(target.address)
         self._outstanding.add(target.address)
-        request = call if self._lagging is None or target.applied_tid >= at_least else self._lagging()
+        request = call if self._lagging is None or target.applied_tid >= at_least else self._lagging(call)
         delay = table.hedge_delay(target, 0 if is_load else estimate_response_bytes(call))
         self._until = now + (delay if delay < left else left)
-        send = new_tuple(Send, (target.address, request, 0))
+        send = new_tuple(Send, (target.address, request, self._narrowings))
         return new_tuple(Step, (send, delay if delay < left else left, False))
+
+    def _narrow(self, corrupt: CorruptionReports) -> bool:
+        """Narrow the call, and return whether that was possible. Raises DataCorrupt if nothing is left to try."""
+        if (narrower := narrow_call(self._call)) is None:
+            if corrupt.is_unanimous(self._context.table):
+                raise corrupt.create_error(self._call, self._context.table)
+            return False
+        self._call, self._corrupt = narrower, None
+        self._narrowings += 1
+        self._tried -= corrupt.keys()
+        return True
 
     def is_final(self, rejection: Response) -> bool:
         """Return whether a rejection ends the flow.
 
-        A replica's first internal error does not, because only its own copy of a record may be corrupt.
+        A replica's first internal error does not, because the other replicas may not have its problem.
         """
+        if rejection.event.failure.is_corrupt:
+            return False
         reason = rejection.event.failure.reason
         is_repeated_error = reason == pb.INTERNAL and rejection.address in self._had_internal_error
         return is_repeated_error or reason not in READ_RETRY_REASONS
@@ -215,8 +234,8 @@ class _Read:
         if is_elected or state is PAUSING or (state is WAITING and outcome is Signal.TIMEOUT):
             self._tried = (self._tried & self._outstanding) | self._list_busy()
         match outcome:
-            case Response(address, event):
-                self._record_rejection(address, event.failure)
+            case Response(address, event, attempt):
+                self._record_rejection(address, event.failure, attempt)
             case StreamLost(address):
                 self._outstanding.discard(address)
             case Signal.TOPOLOGY_CHANGED if state is ASKING:
@@ -232,13 +251,16 @@ class _Read:
     def _continue_wait(self) -> Step:
         return Step(None, max(0.0, self._until - self._context.clock()))
 
-    def _record_rejection(self, address: str, failure: pb.Failure) -> None:
+    def _record_rejection(self, address: str, failure: pb.Failure, attempt: int) -> None:
         context = self._context
         self._outstanding.discard(address)
         if failure.reason == pb.BUSY:
             self._last_busy = failure
             context.count_rejection(failure.reason)
             self._busy_until[address] = context.clock() + retry_after_seconds(failure, context.random)
+        elif failure.is_corrupt:
+            if attempt == self._narrowings:
+                self._corrupt = CorruptionReports({**(self._corrupt or {}), address: failure})
         elif failure.reason == pb.INTERNAL:
             self._had_internal_error |= {address}
 
@@ -263,6 +285,8 @@ class _Read:
         return {address for address, until in self._busy_until.items() if until > now}
 
     def _explain_timeout(self) -> Exception:
+        if self._corrupt and narrow_call(self._call) is None:
+            return self._corrupt.create_error(self._call, self._context.table)
         if self._last_busy is not None and not self._outstanding:
             return leader_timeout_error(self._last_busy, self._call.kind, self._context.table)
         return read_timeout_error(self._call.kind, self._context.table, self._at_least)

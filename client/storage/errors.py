@@ -69,7 +69,11 @@ class UploadExpired(cluster.UploadExpired, POSException.StorageTransactionError)
     __doc__ = cluster.UploadExpired.__doc__
 
 
-class BlobDamaged(cluster.BlobDamaged, POSException.StorageSystemError):
+class DataCorrupt(cluster.DataCorrupt, POSException.StorageSystemError):
+    __doc__ = cluster.DataCorrupt.__doc__
+
+
+class BlobDamaged(cluster.BlobDamaged, DataCorrupt):
     __doc__ = cluster.BlobDamaged.__doc__
 
 
@@ -191,6 +195,7 @@ _ZODB_ERRORS: dict[type[BaseException], type[Exception]] = {
     cluster.BlobDirectoryFull: BlobDirectoryFull,
     cluster.ClientDisconnected: ClientDisconnected,
     cluster.CommitOutcomeUnknown: CommitOutcomeUnknown,
+    cluster.DataCorrupt: DataCorrupt,
     cluster.DeliveryFailed: DeliveryFailed,
     cluster.DirectoryInUse: DirectoryInUse,
     cluster.EmbeddedError: EmbeddedError,

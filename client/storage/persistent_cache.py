@@ -11,7 +11,13 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
-from raftstorage.client.errors import CacheResumeFailed, ClientDisconnected, RequestRefused, WrongCluster
+from raftstorage.client.errors import (
+    CacheResumeFailed,
+    ClientDisconnected,
+    DataCorrupt,
+    RequestRefused,
+    WrongCluster,
+)
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tids import Z64, next_tid
 from raftstorage.proto.util.forks import identify_process
@@ -103,7 +109,7 @@ def _open_with_saved_cache(
             raise CacheResumeFailed("the file belongs to another cluster")
         if not _has_transaction(cluster, origin.tid):
             raise CacheResumeFailed("the cluster was rolled back and has diverged since the file was written")
-    except (CacheResumeFailed, RequestRefused, ClientDisconnected, WrongCluster) as error:
+    except (CacheResumeFailed, RequestRefused, DataCorrupt, ClientDisconnected, WrongCluster) as error:
         cluster.close()
         if not cluster.cluster_id and not isinstance(error, WrongCluster):
             raise  # no node was reachable, so the file may still be valid
