@@ -152,7 +152,7 @@ class RecordCache:
         self._recent_changes: OrderedDict[bytes, bytes] = OrderedDict()  # oid -> its latest tid, in tid order
         self._outdated: deque[tuple[bytes, bytes]] = deque(maxlen=MAX_OUTDATED)  # (tid, oid), in tid order
         self._invalidated_through = self._tracked_after = Z64
-        self._rolled_back = MAX_TID, Z64  # The range (low, high] of serials that a rollback has discarded.
+        self._rolled_back: list[tuple[bytes, bytes]] = []  # The serials (low, high] that each rollback discarded.
         self._resumed_at = Z64  # A response as of an earlier tid may be from before the latest rollback.
         # The oids to write at the next save. None if all must be written, or if there is no cache file.
         self._dirty: set[bytes] | None = None
@@ -178,10 +178,7 @@ class RecordCache:
         """
         with self._lock:
             self._remove_all()  # under the same lock, or a save could record the old revisions as current at `tid`
-            self._rolled_back = (
-                min(tid, self._rolled_back[0]),
-                max(self._invalidated_through, self._rolled_back[1]),
-            )
+            self._rolled_back.append((tid, self._invalidated_through))
             self._recent_changes.clear()
             self._invalidated_through = self._tracked_after = self._resumed_at = tid
 
@@ -249,11 +246,13 @@ class RecordCache:
             return self._is_valid(oid, serial, next_serial, as_of)
 
     def _is_valid(self, oid: bytes, serial: bytes, next_serial: bytes | None, as_of: bytes) -> bool:
-        after, until = self._rolled_back
-        if as_of < self._resumed_at or after < serial <= until:
+        if as_of < self._resumed_at:
             return False
+        for after, until in self._rolled_back:
+            if after < serial <= until or after < (next_serial or Z64) <= until:
+                return False
         if next_serial is not None:
-            return not after < next_serial <= until
+            return True
         newest = self._recent_changes.get(oid, Z64)
         return as_of >= self._tracked_after and (newest <= as_of or newest <= serial)
 

@@ -117,9 +117,10 @@ class InvalidationQueue:
         #: A pack may have removed transactions up to this tid from the streams.
         self.gap_end = Z64
         self._common = Z64  # see the latest `record_rollback`
-        # The range (low, high] of tids that rollbacks may have discarded. The tids in `_valid_again` are
+        # The range (low, high] of tids that each rollback may have discarded. The tids in `_valid_again` are
         # exceptions, because they have been received again since the rollback.
-        self._stale_range = Z64, Z64
+        self._stale_ranges: list[tuple[bytes, bytes]] = []
+        self._max_stale_tid = Z64
         self._valid_again: set[bytes] = set()
         self._failures = 0  # consecutive delivery failures
         self._error: BaseException | None = None
@@ -135,7 +136,7 @@ class InvalidationQueue:
     def accept(self, tid: bytes, oids: Sequence[bytes]) -> None:
         """Queue a transaction received from any stream. Duplicates from other streams are ignored."""
         if tid > self.accepted:
-            if tid <= self._stale_range[1]:
+            if tid <= self._max_stale_tid:
                 self._valid_again.add(tid)
             self._queue.append((tid, oids))
             self.accepted = tid
@@ -158,9 +159,9 @@ class InvalidationQueue:
         """
         self._included = epoch, included
         self._response = tid, previous, epoch
-        if self._stale_range[1] != Z64 and epoch == self.accepted_epoch:
+        if self._max_stale_tid != Z64 and epoch == self.accepted_epoch:
             tids = (tid, *(each for each, _ in included))
-            self._valid_again.update([each for each in tids if each <= self._stale_range[1]])
+            self._valid_again.update([each for each in tids if each <= self._max_stale_tid])
 
     def record_gap(self, until: bytes = Z64) -> None:
         """Record that a pack has removed transactions from the stream, up to the tid `until`."""
@@ -174,11 +175,9 @@ class InvalidationQueue:
         `common` is the latest tid that is proven to have survived. It is lower than `tid` if the cluster has
         committed since the rollback, and defaults to `tid`.
         """
-        self._common = low = tid if common is None else common
-        earlier_low, earlier_high = self._stale_range
-        if earlier_low < earlier_high:
-            low = min(low, earlier_low)
-        self._stale_range, self._valid_again = (low, max(self.latest, earlier_high)), {tid}
+        self._common, latest = tid if common is None else common, self.latest
+        self._stale_ranges.append((self._common, latest))
+        self._max_stale_tid, self._valid_again = max(latest, self._max_stale_tid), {tid}
         self._queue.append((tid, Discontinuity.ROLLED_BACK))
         self.gap_end = min(self.gap_end, tid)
         self.accepted_epoch += 1
@@ -195,10 +194,10 @@ class InvalidationQueue:
 
         The new timeline can reuse a tid. `is_older` then says whether the snapshot predates the rollback.
         """
-        kept, gone = self._stale_range
-        return kept < tid <= gone and (
-            tid not in self._valid_again or self.epoch != self.accepted_epoch or is_older()
-        )
+        for kept, gone in self._stale_ranges:
+            if kept < tid <= gone:
+                return tid not in self._valid_again or self.epoch != self.accepted_epoch or is_older()
+        return False
 
     @property
     def has_pending(self) -> bool:

@@ -338,3 +338,23 @@ def test_a_pack_past_the_last_seen_tid_needs_a_proof(common: bytes, epoch: int) 
         await asyncio.gather(*replicas.stop())
 
     asyncio.run(asyncio.wait_for(run(), 20.0))
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_many_rollbacks_refuse_exactly_the_discarded_transactions(feed, seed) -> None:
+    (queue, _), cache, rng = feed, RecordCache(), random.Random(seed)
+    cache.start(tid_of(10))
+    history = [tid_of(10)]
+    for number in range(11, 80):
+        history.append(tid := tid_of(number))
+        queue.accept(tid, [])
+        cache.invalidate(tid, [])
+        if rng.random() < 0.2:
+            del history[max(1, len(history) - rng.randint(1, 5)) :]
+            queue.record_rollback(history[-1])
+            cache.roll_back(history[-1])
+        queue.last_transaction()
+        tids = [tid_of(each) for each in range(10, number + 1)]
+        assert [each for each in tids if not queue.is_stale(each)] == history
+        assert [each for each in tids if cache.is_still_valid(OID, each, None, tid_of(99))] == history
+        assert [each for each in tids if cache.is_still_valid(OID, tid_of(1), each, tid_of(99))] == history
