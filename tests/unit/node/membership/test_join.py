@@ -233,3 +233,8 @@ def test_an_empty_node_answers_every_call(caplog: pytest.LogCaptureFixture) -> N
 
     asyncio.run(work())
     assert not caplog.records
+
+
+@pytest.mark.parametrize("attempt", [0, 1024, 10**6])
+def test_the_backoff_stays_within_its_bounds_however_long_a_node_waits(attempt: int) -> None:
+    assert 0.1 <= join_module.backoff_delay(attempt) <= 2
