@@ -306,7 +306,7 @@ class _PlainConverter:
             case Global():
                 raise ValueError(f"it refers to the class or function {value.path}")
             case Pairs():
-                return {self._key(key): self.convert(each, depth + 1) for key, each in value}
+                return {self._key(key, depth + 1): self.convert(each, depth + 1) for key, each in value}
             case list():
                 return [self.convert(each, depth + 1) for each in value]
             case tuple():
@@ -317,8 +317,8 @@ class _PlainConverter:
                 return value
         raise ValueError("it contains a class instance")
 
-    def _key(self, key: Any) -> Any:
-        found = self.convert(key, MAX_DEPTH - 4)
+    def _key(self, key: Any, depth: int) -> Any:
+        found = self.convert(key, max(depth, MAX_DEPTH - 4))
         try:
             hash(found)
         except TypeError:

@@ -104,6 +104,7 @@ def test_nothing_is_imported_or_run(tmp_path: Path, monkeypatch: pytest.MonkeyPa
 
 
 HOSTILE = {
+    "a dict that is its own key": b"\x80\x03}q\0h\0Ns.",
     "a memo of gigabytes": b"Nr\xff\xff\xff\x7f.",
     "a key of tuples nested too deeply to hash": b"}N" + b"\x85" * 200_000 + b"Ns.",
     "a length of gigabytes without the data": b"B\xff\xff\xff\x7fabc.",
