@@ -26,7 +26,7 @@ RETRY_POLICY = (120, 150, 10_000)
 SHORT_RETRY_POLICY = (15, 15, 3)
 #: The request timeout for a page of a listing, and the interval of the cheap requests during that time.
 LISTING_TIMEOUT_SECONDS, LISTING_CHECK_SECONDS = 3600.0, 10.0
-#: A page that takes this long is requested once more, because only its connection may have stalled.
+#: A listing's first page that takes this long is requested again, because only its connection may have stalled.
 LISTING_STALL_SECONDS = 120.0
 #: A deletion is retried only briefly. See `Store.remove`.
 DELETION_RETRY_SECONDS = 5.0
@@ -40,7 +40,7 @@ class Health:
 
     def __init__(self) -> None:
         self._has_responded = False
-        self._down_until = self._slow_listing_at = -math.inf
+        self._down_until = -math.inf
         #: The warnings about the bucket that have been logged.
         self.warnings: set[str] = set()
 
@@ -55,11 +55,6 @@ class Health:
     def record_success(self) -> None:
         self._has_responded, self._down_until = True, -math.inf
 
-    def record_slow_listing(self) -> bool:
-        """Record that a page is taking LISTING_STALL_SECONDS or more. Returns whether that is unusual here."""
-        previous, self._slow_listing_at = self._slow_listing_at, time.monotonic()
-        return self._slow_listing_at - previous > LISTING_TIMEOUT_SECONDS
-
     def record_outage(self) -> None:
         """Let requests fail quickly for a while, so that a job does not wait again at each of its next steps."""
         self._down_until = time.monotonic() + RETRY_POLICY[1]
@@ -69,6 +64,19 @@ class Health:
 def get_health(bucket: Hashable) -> Health:
     """Return the record that all stores in a bucket share. A job opens a store for each database."""
     return Health()
+
+
+class StallRetry:
+    """The one repetition that a listing gets for a stalled page. Its later slow pages are awaited."""
+
+    _is_used = False
+
+    def try_use(self, waited_seconds: float) -> bool:
+        """Return whether to repeat a request that has had no response for `waited_seconds`."""
+        if self._is_used or waited_seconds < LISTING_STALL_SECONDS:
+            return False
+        self._is_used = True
+        return True
 
 
 def create_backoff_config() -> dict[str, object]:

@@ -56,12 +56,15 @@ def test_the_wait_for_a_listing_ends_when_the_store_stops_responding(mock, monke
 
 
 @pytest.mark.parametrize(("listing", "stalled"), [("names", 0), ("files", 0), ("files", 1)])
-def test_a_stalled_listing_is_repeated_once_and_then_awaited(mock, monkeypatch, listing, stalled):
+def test_each_stalled_listing_is_repeated_once_and_then_awaited(mock, monkeypatch, listing, stalled):
     """The request for the page `stalled` never gets a response, and the next request is slow."""
     monkeypatch.setattr(retries, "LISTING_CHECK_SECONDS", 0)
     requests = {}  # each connection's task, with the number of reads that preceded its first delay
+    abandoned = set()
 
     def is_delayed():
+        if asyncio.current_task() in abandoned:
+            return True
         if mock.counts["LIST"] != stalled and asyncio.current_task() not in requests:
             return False
         monkeypatch.setattr(retries, "LISTING_STALL_SECONDS", 0)
@@ -72,8 +75,13 @@ def test_a_stalled_listing_is_repeated_once_and_then_awaited(mock, monkeypatch, 
     for name in names:
         mock.put(f"site/{name}", b"")
     mock.page_entries, mock.is_listing_delayed = 55, is_delayed
-    assert LISTINGS[listing](open_store(LOCATION)) == names
-    assert len(requests) == 2
+    for _ in range(2):
+        monkeypatch.setattr(retries, "LISTING_STALL_SECONDS", 120)
+        mock.counts["LIST"] = 0
+        assert LISTINGS[listing](open_store(LOCATION)) == names
+        assert len(requests) == 2
+        abandoned.add(next(iter(requests)))
+        requests.clear()
 
 
 @pytest.mark.parametrize(("manifests", "listings"), [(500, 1), (5000, 2)])
