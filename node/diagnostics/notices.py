@@ -6,7 +6,8 @@ from collections.abc import Iterator, Sequence
 
 from raftstorage.proto.util.text import format_size
 
-from .status import NodeStatus, list_replies
+from .installation import Adviser
+from .status import NodeStatus, find_leader_reply, list_replies, list_voters
 from .upkeep import list_upkeep_notices
 
 #: A disk is low on space below this multiple of its reserve. Packs and the alert use the same limit.
@@ -14,7 +15,7 @@ LOW_SPACE_RESERVES = 2
 
 
 def list_notices(statuses: Sequence[NodeStatus]) -> list[str]:
-    return [*_describe_low_disks(statuses), *list_upkeep_notices(statuses)]
+    return [*_describe_low_disks(statuses), *_describe_two_voters(statuses), *list_upkeep_notices(statuses)]
 
 
 def _describe_low_disks(statuses: Sequence[NodeStatus]) -> Iterator[str]:
@@ -26,3 +27,14 @@ def _describe_low_disks(statuses: Sequence[NodeStatus]) -> Iterator[str]:
                 f"low disk space on node {reply.node_id}: {format_size(free)} free, and it accepts no writes "
                 f"below {format_size(reserve)}. Free up space, or enlarge the disk"
             )
+
+
+def _describe_two_voters(statuses: Sequence[NodeStatus]) -> Iterator[str]:
+    """Describe a cluster of two voters. It stays healthy, because growth from one node passes through two."""
+    leader = find_leader_reply(statuses)
+    if leader is not None and len(list_voters(leader)) == 2:
+        advice = Adviser.from_statuses(statuses).choose(
+            "Add a third voter (docs/operations/membership.md, Add a node)",
+            chart="Set the value replicaCount to 3, and check that all its pods have joined",
+        )
+        yield f"the cluster has only two voters, so commits stop if either fails. {advice}"

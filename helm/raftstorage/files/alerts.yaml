@@ -61,7 +61,7 @@ groups:
             )
               or max by (namespace, job) (raftstorage_node_spare_voters)
           ) <= 0
-            and max by (namespace, job) (raftstorage_node_voters) >= 3
+            and max by (namespace, job) (raftstorage_node_voters) >= 2
         for: 15m
         labels: {severity: critical, feature: core}
         annotations:

@@ -90,6 +90,21 @@ tests:
               summary: No log write has completed on b for 1m 10s.
               runbook: docs/operations/alerts.md#raftstoragediskstalled
 
+  - name: two voters have no spare; a single node, and a cluster that is growing, raise no alert
+    interval: 1m
+    input_series:
+      - {series: 'raftstorage_node_voters{job="pair"}', values: '2x20'}
+      - {series: 'raftstorage_node_spare_voters{job="pair"}', values: '0x20'}
+      - {series: 'raftstorage_node_voters{job="single"}', values: '1x20'}
+      - {series: 'raftstorage_node_spare_voters{job="single"}', values: '0x20'}
+      - {series: 'raftstorage_node_voters{job="grows"}', values: '1x9 2x10'}
+      - {series: 'raftstorage_node_spare_voters{job="grows"}', values: '0x20'}
+    promql_expr_test:
+      - expr: count by (job, alertname) (ALERTS{alertstate="firing"})
+        eval_time: 20m
+        exp_samples:
+          - {labels: '{job="pair", alertname="RaftStorageNoSpareVoter"}', value: 1}
+
   - name: one follower hangs, and the other one does not know
     interval: 1m
     input_series:

@@ -1,4 +1,4 @@
-"""What `status` says about voters that share a machine, and about a pod whose machine is gone."""
+"""What `status` says about voters that are too few or share a machine, and about a pod whose machine is gone."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from dataclasses import replace
 
 import pytest
 from raftstorage.node.diagnostics.findings import assess_health, diagnose
+from raftstorage.node.diagnostics.notices import list_notices
 from raftstorage.node.diagnostics.status import NodeStatus, has_quorum
 from raftstorage.node.service.admin.cluster_monitor import _redact
 from raftstorage.proto.admin_pb2 import Installation, StatusReply
@@ -98,3 +99,12 @@ def test_a_pod_that_is_down_gets_the_charts_repair(error: str) -> None:
     statuses = lose(cluster("abc"), {1, 3}, error)
     statuses[1].reply.leader_id = 0
     assert all("kubectl get pods" in each.advice and "replace" not in each.advice for each in diagnose(statuses))
+
+
+@pytest.mark.parametrize(("release", "advice"), [("", "Add a third voter"), ("db/demo", "replicaCount")])
+@pytest.mark.parametrize("replicas", ["", "x"])
+@pytest.mark.parametrize("voters", ["a", "ab", "abc", "abcd"])
+def test_two_voters_get_a_notice_and_stay_healthy(voters, replicas, release, advice):
+    statuses = cluster(voters, replicas, release)
+    notices = [each for each in list_notices(statuses) if "two voters" in each and advice in each]
+    assert (len(notices), assess_health(statuses)) == (voters == "ab", "healthy")

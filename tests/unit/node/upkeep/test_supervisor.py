@@ -168,6 +168,8 @@ def test_missing_options_pause_jobs_and_are_reported_only_on_a_voter(site):
     site.wait_for(lambda: observe() == {True})
     site.command("member", "demote", str(follower))
     site.wait_for(lambda: observe() == {False})
+    site.wait_for(lambda: assess_health(site.statuses()) == "healthy")
+    assert "notice: the cluster has only two voters" in site.command("status", "--strict").output
 
 
 def test_the_schedule_and_the_settings_survive_leader_changes_and_restarts(site):
