@@ -22,10 +22,12 @@ groups:
           runbook: docs/operations/alerts.md#raftstoragedown
 
       - alert: RaftStorageNoLeader
-        # Learners may be scraped as a separate job, which never has a leader.
+        # Learners may be scraped as a separate job, which never has a leader. RaftStorageLeaderNotScraped is
+        # pending or firing while the followers have a leader that Prometheus does not see.
         expr: |
           sum by (namespace, job) (raftstorage_node_role{role="leader"}) == 0
             and sum by (namespace, job) (raftstorage_node_role{role!="learner"}) > 0
+            unless on (namespace, job) ALERTS{alertname="RaftStorageLeaderNotScraped"}
         for: 1m
         labels: {severity: critical, feature: core}
         annotations:
@@ -34,10 +36,15 @@ groups:
 
       - alert: RaftStorageCommitsStalled
         # Look for the absence of a working leader, so that a change of leader does not restart the timer.
+        # If the leader is not scraped, use the followers' view.
         expr: |
           sum by (namespace, job) (raftstorage_node_role{role!="learner"}) > 0
             unless on (namespace, job) (
-              raftstorage_node_role{role="leader"} == 1
+              (
+                raftstorage_node_role{role="leader"} == 1
+                  or raftstorage_node_role{role="follower"} == 1
+                    and on (namespace, job) ALERTS{alertname="RaftStorageLeaderNotScraped"}
+              )
                 unless on (namespace, job, instance) (
                   raftstorage_node_uncommitted_age_seconds >= 10
                     or raftstorage_node_tick_age_seconds >= 10
@@ -179,6 +186,25 @@ groups:
         annotations:
           summary: No log write has completed on {{ $labels.instance }} for {{ $value | humanizeDuration }}.
           runbook: docs/operations/alerts.md#raftstoragediskstalled
+
+      - alert: RaftStorageLeaderNotScraped
+        # A follower forgets a silent leader after an election timeout, unless its own event loop is blocked.
+        expr: |
+          sum by (namespace, job) (raftstorage_node_role{role="leader"}) == 0
+            and sum by (namespace, job) (raftstorage_node_role{role!="learner"})
+              < max by (namespace, job) (raftstorage_node_voters)
+            and on (namespace, job) (
+              raftstorage_node_role{role="follower"} == 1
+                and on (namespace, job, instance) raftstorage_node_leader_id > 0
+                unless on (namespace, job, instance) (
+                  raftstorage_node_tick_age_seconds >= 10 or raftstorage_node_spare_voters < 0
+                )
+            )
+        for: 10m
+        labels: {severity: warning, feature: cluster}
+        annotations:
+          summary: Cluster {{ $labels.job }} has a leader, but Prometheus does not scrape it.
+          runbook: docs/operations/alerts.md#raftstorageleadernotscraped
 
       - alert: RaftStorageMemberMissing
         expr: max by (namespace, job, peer) (raftstorage_node_peer_connected) == 0

@@ -54,6 +54,23 @@ tests:
               summary: No node of objects can reach member 2.
               runbook: docs/operations/alerts.md#raftstoragemembermissing
 
+  - name: only the leader is not scraped
+    interval: 1m
+    input_series:
+      - {series: 'raftstorage_node_role{job="objects", instance="a", role="leader"}', values: '1x4 stale'}
+      - {series: 'raftstorage_node_role{job="objects", instance="b", role="leader"}', values: '0x20'}
+      - {series: 'raftstorage_node_role{job="objects", instance="b", role="follower"}', values: '1x20'}
+      - {series: 'raftstorage_node_leader_id{job="objects", instance="b"}', values: '1x20'}
+      - {series: 'raftstorage_node_voters{job="objects", instance="b"}', values: '3x20'}
+    alert_rule_test:
+      - alertname: RaftStorageLeaderNotScraped
+        eval_time: 16m
+        exp_alerts:
+          - exp_labels: {severity: warning, feature: cluster, job: objects}
+            exp_annotations:
+              summary: Cluster objects has a leader, but Prometheus does not scrape it.
+              runbook: docs/operations/alerts.md#raftstorageleadernotscraped
+
   - name: writes stop at minute 5 in four ways; one cluster has only a deposed leader with old entries
     interval: 1m
     input_series:

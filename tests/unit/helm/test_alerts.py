@@ -26,6 +26,40 @@ def test_alerts_fire_for_faults_only() -> None:
     promtool("test", "rules", *sorted(HERE.glob("*.yaml")))
 
 
+@pytest.mark.integration
+def test_followers_decide_the_alerts_while_no_leader_is_scraped(tmp_path: Path) -> None:
+    healthy = {"leader_id": 1, "voters": 3, "spare_voters": 1, "tick_age_seconds": 0, "uncommitted_age_seconds": 0}
+    # By job: how each scraped follower differs from a healthy follower, and all alerts that ever fire.
+    cases = {
+        "working": ([{}, {}], "LeaderNotScraped"),
+        "one-cut-off": ([{}, {"leader_id": 0, "spare_voters": -1}], "LeaderNotScraped"),
+        "stalled": ([{"uncommitted_age_seconds": 60}] * 2, "LeaderNotScraped CommitsStalled"),
+        "leaderless": ([{"leader_id": 0}] * 2, "NoLeader"),
+        "blocked": ([{"leader_id": 0}, {"tick_age_seconds": 60}], "NoLeader"),
+        "no-quorum": ([{"spare_voters": -1}], "NoLeader"),
+        "all-scraped": ([{}, {}, {}], "NoLeader"),
+    }
+    series = {}
+    for job, (nodes, _) in cases.items():
+        for instance, changes in enumerate(nodes):
+            labels = f'job="{job}", instance="{instance}"'
+            series |= {f"{name}{{{labels}}}": value for name, value in (healthy | changes).items()}
+            series |= {f'role{{{labels}, role="leader"}}': 0, f'role{{{labels}, role="follower"}}': 1}
+    query = {
+        "expr": 'count by (job, alertname) (last_over_time(ALERTS{alertstate="firing"}[1h]))',
+        "eval_time": "12m",
+        "exp_samples": [
+            {"labels": f'{{job="{job}", alertname="RaftStorage{name}"}}', "value": 1}
+            for job, (_, names) in cases.items()
+            for name in names.split()
+        ],
+    }
+    inputs = [{"series": f"raftstorage_node_{name}", "values": f"{value}x12"} for name, value in series.items()]
+    test = {"interval": "1m", "input_series": inputs, "promql_expr_test": [query]}
+    (tmp_path / "test.yaml").write_text(yaml.safe_dump({"rule_files": [str(RULES)], "tests": [test]}))
+    promtool("test", "rules", tmp_path / "test.yaml")
+
+
 def test_nodes_export_the_metrics_that_subscriber_alerts_use() -> None:
     copy = Subscription(name="nightly", interval=60, tried=1, trial=Trial(seconds=1))
     collector = DatabaseCollector()
