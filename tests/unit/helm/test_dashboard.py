@@ -60,3 +60,25 @@ def test_a_cluster_in_danger_is_not_hidden_by_another(tmp_path: Path) -> None:
     file = tmp_path / "dashboard.yaml"
     file.write_text(json.dumps({"tests": [{"input_series": series, "promql_expr_test": tests}]}))
     promtool("test", "rules", file)
+
+
+@pytest.mark.integration
+def test_process_panels_show_only_nodes(tmp_path: Path) -> None:
+    targets = [target for each in DASHBOARD["panels"] for target in each.get("targets", [])]
+    queries = [each["expr"].replace("$__rate_interval", "5m") for each in targets if "process_" in each["expr"]]
+    assert len(queries) == 2
+    node, others = '{job="a", instance="node"}', ['{job="a", instance="proxy"}', '{job="b", instance="node"}']
+    names = ("process_cpu_seconds_total", "process_resident_memory_bytes")
+    series = [f"raftstorage_node_term{node}", *(name + labels for name in names for labels in (node, *others))]
+    tests = [
+        {
+            "expr": re.sub(r"\$\w+", ".*", f"count by (job, instance) ({query})"),
+            "eval_time": "5m",
+            "exp_samples": [{"labels": node, "value": 1}],
+        }
+        for query in queries
+    ]
+    inputs = [{"series": each, "values": "1+1x5"} for each in series]
+    file = tmp_path / "dashboard.yaml"
+    file.write_text(json.dumps({"tests": [{"interval": "1m", "input_series": inputs, "promql_expr_test": tests}]}))
+    promtool("test", "rules", file)
