@@ -40,13 +40,13 @@ def shim_skip_reason() -> str:
     return ""
 
 
-def compile_shim(directory: Path) -> Path:
+def compile_shim(directory: Path, source: Path = _SOURCE) -> Path:
     """Compile the library into `directory`. Raises DiskError if there is no compiler or it fails."""
     compiler = next((found for name in _COMPILERS if (found := shutil.which(name))), None)
     if compiler is None:
         raise DiskError(f"there is no C compiler here ({', '.join(_COMPILERS)})")
-    library = directory / "disk.so"
-    command = [compiler, "-shared", "-fPIC", "-O1", "-Wall", "-Werror", "-o", str(library), str(_SOURCE), "-ldl"]
+    library = directory / f"{source.stem}.so"
+    command = [compiler, "-shared", "-fPIC", "-O1", "-Wall", "-Werror", "-o", str(library), str(source), "-ldl"]
     done = subprocess.run(command, capture_output=True, text=True)
     if done.returncode:
         raise DiskError(f"the compiler failed: {done.stderr.strip()}")
