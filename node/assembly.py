@@ -22,6 +22,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Protocol, TypeVar
 
+from raftstorage.node.datadir.commit_hint import SAVE_INTERVAL_SECONDS
 from raftstorage.node.datadir.disk_space import DiskUsage, DiskWatcher, SpaceLevel
 from raftstorage.node.datadir.identity import NodeIdentity, new_instance
 from raftstorage.node.datadir.startup import DurableState
@@ -58,6 +59,7 @@ class Settings:
     log_keep_seconds: float
     max_replay_entries: int | None = None
     compaction_interval_seconds: float = CHECK_INTERVAL_SECONDS
+    hint_interval_seconds: float = SAVE_INTERVAL_SECONDS
     disk_reserve_bytes: int = 0
     zones: ZoneSettings = field(default_factory=ZoneSettings)
 
@@ -159,6 +161,7 @@ class NodeComponents:
             durable.databases,
             _NoPeers() if replication is None else replication.transport,
             membership=durable.membership,
+            commit_hint=durable.hint.index,
             activate_snapshot=None if replication is None else replication.activate_snapshot,
             tick_seconds=settings.tick_seconds,
             fatal=environment.fatal,
@@ -266,11 +269,18 @@ class NodeComponents:
             level=lambda: driver.membership.level,
         )
 
+    async def _save_commit_hints(self) -> None:
+        if self._replication is not None:  # an embedded node applies its whole log before it serves
+            await self._durable.hint.save_forever(
+                self.driver.databases, self._environment.in_thread, self._settings.hint_interval_seconds
+            )
+
     def background_tasks(self) -> tuple[Coroutine[Any, Any, None], ...]:
         """Return the coroutines that run alongside the driver until the node stops."""
         return (
             self.leadership.run(),
             self._compactor.run(),
             self.disk.run(),
+            self._save_commit_hints(),
             reclaim_forever(self.driver, self._environment.in_thread),
         )

@@ -17,7 +17,7 @@ from typing import Annotated
 import typer
 from persistent.TimeStamp import TimeStamp
 from raftstorage.node.datadir.force_new_cluster import StoppedNode, open_for_recovery
-from raftstorage.node.engine.types import Z64
+from raftstorage.node.engine.types import Z64, EngineError
 from raftstorage.node.options import OptionError
 from raftstorage.proto.util.text import format_count
 
@@ -27,6 +27,9 @@ def recover(
     yes: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")] = False,
     dry_run: Annotated[bool, typer.Option("--dry-run", help="Only show what the directory contains.")] = False,
     as_json: Annotated[bool, typer.Option("--json", help="Print JSON.")] = False,
+    accept_log_loss: Annotated[
+        bool, typer.Option("--accept-log-loss", help="Recover even if the log has lost its latest commits.")
+    ] = False,
 ) -> int:
     """Force a new single-node cluster from a stopped node's data, after losing a majority or to restore a copy.
 
@@ -37,6 +40,11 @@ def recover(
     with _preserve_ownership(directory), open_for_recovery(directory) as recovery:
         stopped, history = recovery.stopped, None
         typer.echo(describe_recovery(directory, stopped), err=as_json)
+        if stopped.log_loss and not accept_log_loss:
+            raise EngineError(
+                f"{stopped.log_loss}. Prefer another node or a backup, if it is more recent. To continue without "
+                "the lost commits, copy the directory, and repeat this command with --accept-log-loss"
+            )
         if not (yes or dry_run):
             if not sys.stdin.isatty():
                 raise OptionError(
@@ -68,6 +76,7 @@ def _as_json(stopped: StoppedNode) -> dict[str, object]:
         "last_term": stopped.last_term,
         "last_index": stopped.last_index,
         "uncertain_entries": stopped.uncertain,
+        "has_log_loss": bool(stopped.log_loss),
         "members": [{"node_id": each.node_id, "address": each.address} for each in stopped.membership.members],
     }
 
@@ -110,6 +119,10 @@ def describe_recovery(directory: Path, stopped: StoppedNode) -> str:
         f"last log entry:      term {stopped.last_term}, entry {stopped.last_index}",
         f"other members:       {', '.join(others) or 'none'}",
     ]
+    if stopped.log_loss:
+        lines.append(
+            "\nThe log has lost its tail. Any commits after the latest transaction above will be missing."
+        )
     if stopped.uncertain:
         lines.append(
             f"\n{format_count(stopped.uncertain, 'entry', 'entries')} at the end of the log may or may not have "

@@ -22,8 +22,10 @@ from raftstorage.node.datadir.identity import (
     NodeMetadata,
     new_instance,
 )
+from raftstorage.node.datadir.log_check import PAGE_BYTES, log_covers
+from raftstorage.node.datadir.segment_record import SegmentRecord
 from raftstorage.node.datadir.startup import DurableState, open_durable_state
-from raftstorage.node.engine.types import Z64
+from raftstorage.node.engine.types import Z64, EngineError
 from raftstorage.node.raft.log import Configurations, RaftLog
 from raftstorage.node.raft.membership import Membership, force_single_member
 from raftstorage.node.raft.types import Entry, EntryKind, HardState
@@ -32,8 +34,8 @@ from raftstorage.node.wal import Wal
 from raftstorage.proto import OID_SKIP_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 
-#: Bytes of log read per batch.
-PAGE_BYTES = 1 << 20
+#: The most segments that a recovery can add: to open the log, to reset it, for the entry, and to close it.
+MAX_NEW_SEGMENTS = 4
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,7 +48,8 @@ class StoppedNode:
         last_tid: The latest transaction in any of the databases or in the log.
         last_index: The index of the last log entry.
         last_term: The term of the last log entry.
-        uncertain: The number of unapplied log entries. This node does not know whether they were committed.
+        uncertain: The number of log entries of which this node does not know whether they were committed.
+        log_loss: How the log is known to have lost its tail, or "" if it has not.
     """
 
     identity: NodeIdentity
@@ -55,6 +58,7 @@ class StoppedNode:
     last_index: int
     last_term: int
     uncertain: int
+    log_loss: str = ""
 
 
 class Recovery:
@@ -63,16 +67,23 @@ class Recovery:
     def __init__(self, directory: NodeDirectory, identity: NodeIdentity, durable: DurableState) -> None:
         self._directory = directory
         self._wal = durable.wal
-        applied = durable.databases.applied_index
-        log = RaftLog(durable.wal)
-        self.stopped = StoppedNode(
-            identity,
-            Configurations(durable.membership, applied, log, PAGE_BYTES).latest,
-            max(_last_tid(durable.wal, applied), *(each.last_tid for each in durable.databases.engines.values())),
-            log.last_index,
-            log.last_term,
-            log.last_index - applied,
-        )
+        databases, log = durable.databases, RaftLog(durable.wal)
+        applied, term = databases.applied_index, databases.applied_term
+        last_tid = max(each.last_tid for each in databases.engines.values())
+        # The database may be newer than all that remains of the log.
+        self._is_log_obsolete = bool(durable.log_loss) and not log_covers(durable.wal, applied, term)
+        if self._is_log_obsolete:
+            self.stopped = StoppedNode(identity, durable.membership, last_tid, applied, term, 0, durable.log_loss)
+        else:
+            self.stopped = StoppedNode(
+                identity,
+                Configurations(durable.membership, applied, log, PAGE_BYTES).latest,
+                max(_last_tid(durable.wal, applied), last_tid),
+                log.last_index,
+                log.last_term,
+                log.last_index - max(applied, durable.hint.index),
+                durable.log_loss,
+            )
 
     def recover(self) -> str:
         """Atomically make this node the only member, and return the new timeline id.
@@ -86,15 +97,30 @@ class Recovery:
         after = force_single_member(before, identity.node_id, VERSIONS.level, new_instance())
         # Applying the entry skips oids only at this level, which the only member would reach right afterwards.
         after = replace(after, level=max(after.level, min(OID_SKIP_LEVEL, VERSIONS.level)))
-        term = self._wal.hard_state.term + 1
+        if self.stopped.log_loss:
+            self._repair_log()
+        term = max(self._wal.hard_state.term, self.stopped.last_term) + 1
         entry = Entry(term, self._wal.last_index() + 1, EntryKind.MEMBERSHIP, after.encode())
         self._wal.write(HardState(term, identity.node_id), [entry])
         # The log entry above completes the recovery. A new directory id distinguishes this directory from its
         # copies.
-        self._directory.write(NodeMetadata(replace(identity, members={}, instance=new_instance())))
+        identity = replace(identity, members={}, instance=new_instance())
+        self._directory.write(NodeMetadata(identity))
+        self._wal.record_sequence = SegmentRecord(self._directory.path, identity.instance).advance
+        self._wal.record_sequence(self._wal.newest_sequence)
         # Without this record, the next start would detect a copied directory and change the timeline id again.
         record_start(self._directory.path, inode=self._directory.inode, is_server=False)
         return after.history
+
+    def _repair_log(self) -> None:
+        """Make a log that has lost its tail writable, and let it continue from the database."""
+        wal, stopped = self._wal, self.stopped
+        # New segments must not hide the loss after a crash here. Only the new directory id ends the refusal.
+        record = SegmentRecord(self._directory.path, stopped.identity.instance)
+        record.write(wal.newest_sequence + MAX_NEW_SEGMENTS + 1)
+        wal.make_writable()
+        if self._is_log_obsolete:
+            wal.reset(stopped.last_index, stopped.last_term)
 
 
 @contextmanager
@@ -110,10 +136,14 @@ def open_for_recovery(path: Path) -> Iterator[Recovery]:
         if directory.metadata is None:
             raise DirectoryError(f"there is no database in {path}")
         identity = directory.metadata.identity
-        with open_durable_state(directory, identity) as durable:
-            if not identity.node_id or not durable.wal.last_index():
-                raise DirectoryError(f"cannot recover {path}: the node has not received any data yet")
+        with open_durable_state(directory, identity, is_recovering=True) as durable:
             recovery = Recovery(directory, identity, durable)
+            if durable.log_loss and not recovery.stopped.last_index:
+                raise EngineError(
+                    f"{durable.log_loss}, and no data remains. Use another node, or restore a backup"
+                )
+            if not identity.node_id or not recovery.stopped.last_index:
+                raise DirectoryError(f"cannot recover {path}: the node has not received any data yet")
             if recovery.stopped.membership.level > VERSIONS.level:
                 raise DirectoryError(
                     f"{path} belongs to a cluster at feature level {recovery.stopped.membership.level}, "

@@ -18,7 +18,7 @@ TEST_RESTORE_PREFIX = "raftstorage-trial-"
 
 #: The names that a node generates once it has written `node.json`, by subdirectory. It deletes no other names.
 _GENERATED_NAMES = {
-    "": re.compile(rf"spare|starts(\.tmp)?|{GENERATED_NAME.pattern}"),
+    "": re.compile(rf"spare|(starts|commit-hint|newest-segment)(\.tmp)?|{GENERATED_NAME.pattern}"),
     "snapshots": SNAPSHOT_NAME,
     "incoming": STAGED_NAME,
     "warm": WARM_LIST_NAME,

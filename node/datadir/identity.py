@@ -1,8 +1,8 @@
 """The identity of a data directory (`node.json`), and the locks that keep a second process out.
 
 A data directory contains `node.json`, `lock`, `log/` (the write-ahead log), `snapshots/`, `incoming/`, `starts`,
-`spare`, `warm/`, and the engine's database. The file `database` names the database's subdirectory, which is `db`
-by default.
+`commit-hint`, `newest-segment`, `spare`, `warm/`, and the engine's database. The file `database` names the
+database's subdirectory, which is `db` by default.
 
 The owning process locks both the file `lock` and the directory `log/`. The file identifies the owner, and is the
 only lock that older releases check. The lock on `log/` still excludes a second writer after someone has deleted

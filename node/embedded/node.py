@@ -352,7 +352,7 @@ class EmbeddedNode:
                     log_cache_bytes=LOG_CACHE_BYTES,
                     min_segment_bytes=MIN_SEGMENT_BYTES,
                     max_segment_bytes=MAX_SEGMENT_BYTES,
-                    shorten=lambda: not self._has_waiting_processes,
+                    shorten=lambda: self._ready_or_failed.is_set() and not self._has_waiting_processes,
                 )
             )
             if not identity.node_id:

@@ -64,6 +64,7 @@ class RaftCore:
         applied: The last index that the state machine has applied.
         membership: The membership as of `applied`. Defaults to a new cluster of `config.voters` and
             `config.learners`. A node that is about to join passes a membership without members.
+        committed: The index of a log entry that is known to be committed, although it may not be applied.
 
     Raises:
         RaftInvariantError: A Raft guarantee was violated, for example because a disk lost durable data. The
@@ -79,6 +80,7 @@ class RaftCore:
         applied: int,
         random: RandomSource,
         membership: Membership | None = None,
+        committed: int = 0,
     ) -> None:
         config.check()
         self.config = config
@@ -99,12 +101,13 @@ class RaftCore:
         if membership is None:
             membership = Membership.initial(config.voters, config.learners)
         self.configurations = Configurations(membership, applied, self.log, config.max_apply_bytes)
+        self.commit_index = max(applied, committed)
+        self.configurations.commit(self.commit_index)
         self.role = self._passive_role
         self._activate_membership()
         self.leader = 0
-        self.commit_index = applied
         # Leader only: a commit index that is sent to followers even if there are no new entries.
-        self.commit_to_announce = applied
+        self.commit_to_announce = self.commit_index
         self.outbox = Outbox(hard_state)
         self.elapsed = 0  # ticks since the last leader message, granted vote or start of a campaign
         self.evidence = Evidence()

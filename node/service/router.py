@@ -99,6 +99,7 @@ class StorageRouter(storage_pb2_grpc.StorageServicer):
             first = await _read_first_batch(request_iterator, context)
             if first is None:
                 return
+            await self._wait_for_replay(context)
             number = await self._select(_hello_of(first))
             if number is None:
                 await self._redirect(first, context)
@@ -108,6 +109,20 @@ class StorageRouter(storage_pb2_grpc.StorageServicer):
         # The service takes the batch out of the list, so that no frame keeps it for the life of the session.
         received, first = [first], None
         await self.services.get(number, self.default).serve_session(request_iterator, context, received)
+
+    async def _wait_for_replay(self, context: Context) -> None:
+        """Admit no client until this node has applied its commit hint, because its state may be weeks old.
+
+        If that takes long, the stream ends with the reason, and the client retries or uses another node.
+        """
+        driver = self._driver
+        try:
+            await driver.wait_applied(driver.commit_hint, HANDSHAKE_WAIT_SECONDS)
+        except (LeadershipLost, TimeoutError):
+            reason = (
+                f"the node is replaying its log, and is at entry {driver.applied_index} of {driver.commit_hint}"
+            )
+            await context.abort(grpc.StatusCode.UNAVAILABLE, reason)
 
     async def _select(self, hello: pb.Hello) -> int | None:
         """Return the number of the database that `hello` selects, 0 if it selects none, or None if unknown.

@@ -46,10 +46,10 @@ equals the last entry looks the same and means the same.)
 Format 1 had no BASE records. Its segments are read as a complete log with base (0, 0). They are never appended to:
 opening the log starts a new segment.
 
-Two faults cannot be detected here. First, if a record in the last batch before a crash was synced and later
-corrupted, it looks like a torn write, and the node loses entries or a vote that it had acknowledged. Second, a log
-whose last segments were deleted looks like a shorter log. Startup detects either fault only if the engine has
-applied more entries than the log holds.
+Two faults cannot be detected here. First, if the last batch before a crash was synced and later corrupted, or if
+the end of the last segment was zeroed, it looks like a torn write, and the node loses entries or a vote that it
+had acknowledged. Second, a log whose last segments were deleted looks like a shorter log. `datadir.log_check`
+detects the second fault, and detects the first if the engine has flushed more entries than the log holds.
 
 Data read at startup may exist only in the page cache, either because the process was killed between write and
 sync, or because a failed sync marked unwritten pages as clean. Opening the log therefore rewrites the last batch,
@@ -57,6 +57,6 @@ zeros the rest of the segment, and syncs before it treats the batch as durable.
 """
 
 from raftstorage.node.wal.format import WalCorrupt, WalError
-from raftstorage.node.wal.wal import Wal
+from raftstorage.node.wal.wal import EntryFingerprint, Wal
 
-__all__ = ["Wal", "WalCorrupt", "WalError"]
+__all__ = ["EntryFingerprint", "Wal", "WalCorrupt", "WalError"]

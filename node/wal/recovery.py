@@ -16,9 +16,9 @@ from raftstorage.node.wal.segment import SUFFIX, TEMPORARY, Segment
 class Recovery:
     """Recovers the log in `directory` after a crash or a clean shutdown.
 
-    `run` fills `index` and sets `segments`, `hard_state` and `base`. `segments` is empty for a new log. Everything
-    that was recovered is durable when `run` returns. If `run` raises WalCorrupt, WalError or OSError, it leaves no
-    file open.
+    `read` fills `index` and sets `segments`, `hard_state` and `base`, and changes no file. `segments` is empty for
+    a new log. If `read` raises WalCorrupt, WalError or OSError, it leaves no file open. What it has found is
+    durable only after `repair`.
     """
 
     def __init__(self, files: Files, directory: Path, index: EntryIndex) -> None:
@@ -27,15 +27,14 @@ class Recovery:
         # During recovery, the index's base is the entry just before the first entry found on disk.
         self._index = index
         self._tail = 0  # offset of the last batch in the most recently read segment
+        self._last_batch = b""
         self._gap = (directory, "")  # path and error text of the latest segment whose predecessor is missing
         self.segments: list[Segment] = []
         self.hard_state = HardState()
         self.base = (0, 0)
 
-    def run(self) -> None:
+    def read(self) -> None:
         names = self._files.names(self._directory)
-        if names:  # like file contents, directory entries may exist only in the page cache
-            self._files.sync_directory(self._directory)
         paths = [self._directory / name for name in names if name.endswith(SUFFIX)]
         data = b""
         try:
@@ -44,12 +43,19 @@ class Recovery:
             if paths:
                 self._check_missing()
                 self._index.compact(*self.base)
-                self._rewrite_tail(self.segments[-1], data)
+                self._last_batch = data[self._tail : self.segments[-1].end]
         except BaseException:
             for segment in self.segments:
                 segment.close()
             raise
-        # Remove temporary files last, so that a log written by a newer release is left untouched.
+
+    def repair(self) -> None:
+        """Make what `read` has found durable, and remove a torn write and temporary files. May raise OSError."""
+        names = self._files.names(self._directory)
+        if names:  # like file contents, directory entries may exist only in the page cache
+            self._files.sync_directory(self._directory)
+        if self.segments:
+            self._rewrite_tail(self.segments[-1], self._last_batch)
         for name in names:
             if name.endswith(TEMPORARY):
                 self._files.remove(self._directory / name)
@@ -157,14 +163,14 @@ class Recovery:
             reason = f"{misplaced}: entries {self.base[0] + 1} to {before} are missing"
             raise WalCorrupt(path, 0, reason)
 
-    def _rewrite_tail(self, segment: Segment, data: bytes) -> None:
+    def _rewrite_tail(self, segment: Segment, batch: bytes) -> None:
         """Rewrite and sync the last batch, which may not be durable yet, and zero the rest of the segment.
 
         Even ranges that read as zeros are rewritten. If an earlier startup zeroed them and its sync failed, the
         zeros exist only in the page cache, and a power loss would bring back unacknowledged records after the new
         records.
         """
-        segment.rewrite_to_end(data[self._tail : segment.end], self._tail)
+        segment.rewrite_to_end(batch, self._tail)
 
 
 def _read_initial_base(path: Path, header: fmt.Header, data: bytes) -> tuple[int, int] | None:

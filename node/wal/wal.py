@@ -5,7 +5,9 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Sequence, Set
 from pathlib import Path
+from typing import NamedTuple
 
+import google_crc32c
 from raftstorage.node.raft.types import Entry, HardState
 from raftstorage.node.wal import format as fmt
 from raftstorage.node.wal.files import SYSTEM, Files
@@ -25,6 +27,20 @@ CACHE_BYTES = 32 << 20
 MAX_SHORT_LOG_BYTES = 4 << 10
 
 
+class EntryFingerprint(NamedTuple):
+    """Identifies one write of an entry to one log. An index and a term do not: both repeat after a restore.
+
+    `salt` names the segment, and `offset` is the position in it. `checksum` covers the entry's data, and tells
+    apart two copies of a segment that have grown separately.
+    """
+
+    log_index: int
+    term: int
+    salt: bytes
+    offset: int
+    checksum: int
+
+
 class Wal:
     """A write-ahead log that implements `LogReader`. Create it with `Wal.open`.
 
@@ -42,8 +58,7 @@ class Wal:
         segment_bytes: int,
         min_segment_bytes: int,
         index: EntryIndex,
-        segments: list[Segment],
-        state: HardState,
+        recovery: Recovery,
         clock: Callable[[], float],
     ) -> None:
         self._files = files
@@ -51,9 +66,10 @@ class Wal:
         self._segment_bytes = segment_bytes
         self._min_segment_bytes = min_segment_bytes
         self._index = index
-        self._segments = {segment.sequence: segment for segment in segments}
-        self._current = segments[-1]
-        self._hard_state = state
+        self._recovery: Recovery | None = recovery  # None once the log is writable
+        self._segments = {segment.sequence: segment for segment in recovery.segments}
+        self._current: Segment  # set by `make_writable`
+        self._hard_state = recovery.hard_state
         self._base = index.base  # the last compacted entry on disk; readers see it after `compact`
         self._first_needed_sequence = 0  # no reader uses a segment below this sequence number
         self._clock = clock
@@ -61,7 +77,10 @@ class Wal:
         #: Called in the writer thread for each new segment, with its path, its `unique_name`, and the
         #: `unique_name` of the previous segment.
         self.on_segment: Callable[[Path, str, str], object] = lambda path, name, before: None
-        for segment in segments:
+        #: Called in the writer thread with the number of each new segment, once the segment is durable and before
+        #: any entry is written to it. An exception counts as a failed write.
+        self.record_sequence: Callable[[int], object] = lambda sequence: None
+        for segment in recovery.segments:
             segment.last_write_time = clock()
 
     @classmethod
@@ -74,6 +93,7 @@ class Wal:
         cache_bytes: int = CACHE_BYTES,
         files: Files = SYSTEM,
         clock: Callable[[], float] = time.monotonic,
+        read_only: bool = False,
     ) -> Wal:
         """Recover the log in `directory`, or create a new log.
 
@@ -82,6 +102,7 @@ class Wal:
             min_segment_bytes: See MIN_SEGMENT_BYTES.
             cache_bytes: The size of the in-memory cache of recent entries.
             clock: Returns the time in seconds, for `compaction_point`.
+            read_only: Change no file until `make_writable` is called.
 
         Raises:
             WalCorrupt: Durable data is corrupt or missing.
@@ -89,26 +110,37 @@ class Wal:
             OSError: A file operation failed.
         """
         files.make_directory(directory)
-        files.sync_directory(directory.parent)
         index = EntryIndex(cache_bytes)
         found = Recovery(files, directory, index)
-        found.run()
-        if not found.segments:
-            size = max(min(segment_bytes, min_segment_bytes), fmt.PREAMBLE_BYTES + fmt.MARK_BYTES)
-            found.segments.append(Segment.create(files, directory, 1, size, HardState(), (0, 0), 1, 0))
-        wal = cls(
-            files, directory, segment_bytes, min_segment_bytes, index, found.segments, found.hard_state, clock
-        )
-        try:
-            if wal._current.version != fmt.FORMAT:
-                wal._begin_segment(fmt.MARK_BYTES)
-            elif not found.is_marked:
-                wal._write_mark()
-            wal.compact(wal._base[0])
-        except BaseException:
-            wal._release()
-            raise
+        found.read()
+        wal = cls(files, directory, segment_bytes, min_segment_bytes, index, found, clock)
+        if not read_only:
+            wal.make_writable()
         return wal
+
+    def make_writable(self) -> None:
+        """Finish the recovery of a log that was opened read-only. After an OSError, the log is closed."""
+        found, self._recovery = self._recovery, None
+        if found is None:
+            return
+        try:
+            self._files.sync_directory(self._directory.parent)
+            found.repair()
+            if not self._segments:
+                size = max(min(self._segment_bytes, self._min_segment_bytes), fmt.PREAMBLE_BYTES + fmt.MARK_BYTES)
+                self._segments[1] = Segment.create(
+                    self._files, self._directory, 1, size, HardState(), (0, 0), 1, 0
+                )
+                self._segments[1].last_write_time = self._clock()
+            self._current = self._segments[self.newest_sequence]
+            if self._current.version != fmt.FORMAT:
+                self._begin_segment(fmt.MARK_BYTES)
+            elif found.segments and not found.is_marked:
+                self._write_mark()
+            self.compact(self._base[0])
+        except BaseException:
+            self._release()
+            raise
 
     # ---- reading -------------------------------------------------------------------------------------
 
@@ -165,6 +197,23 @@ class Wal:
             segment.unique_name,
             location.offset + fmt.RECORD_HEADER_BYTES + fmt.ENTRY_HEADER_BYTES,
         )
+
+    def read_fingerprint(self, index: int) -> EntryFingerprint | None:
+        """Return the fingerprint of an entry, or None if there is no such entry. Raises like `entries`."""
+        location = self._index.location(index)
+        if location is None:
+            return None
+        try:
+            (entry,) = self.entries(index, index + 1, 0)
+        except IndexError:  # the writer thread has just reset the log
+            return None
+        salt = bytes.fromhex(self._segments[location.sequence].unique_name)
+        return EntryFingerprint(index, entry.term, salt, location.offset, google_crc32c.value(entry.data))
+
+    @property
+    def newest_sequence(self) -> int:
+        """The number of the newest segment, or 0 if a read-only log has no segment."""
+        return max(list(self._segments), default=0)
 
     @property
     def file_names(self) -> Set[str]:
@@ -414,11 +463,12 @@ class Wal:
                 current.end,
                 max(self._min_segment_bytes, needed),
             )
+            segment.last_write_time = self._clock()
+            self._segments[segment.sequence] = self._current = segment
+            self.record_sequence(segment.sequence)
         except BaseException:
             self._failed = True
             raise
-        segment.last_write_time = self._clock()
-        self._segments[segment.sequence] = self._current = segment
         self.on_segment(segment.path, segment.unique_name, current.unique_name)
 
     def _write_mark(self) -> None:
@@ -427,12 +477,12 @@ class Wal:
         self._append([fmt.mark(self._current.seed, self._current.end)])
 
     def close(self) -> None:
-        """Write a final mark and close the files.
+        """Write a final mark, unless the log is read-only, and close the files.
 
         An OSError loses only the mark: all entries are already durable.
         """
         try:
-            if self._segments and not self._failed:
+            if self._segments and not self._failed and self._recovery is None:
                 self._write_mark()
         finally:
             self._release()

@@ -73,6 +73,9 @@ def recover(
         bool, typer.Option("--dry-run", help="Show what the directory contains, and change nothing.")
     ] = False,
     as_json: JsonOption = False,
+    accept_log_loss: Annotated[
+        bool, typer.Option("--accept-log-loss", help="Recover even if the log has lost its latest commits.")
+    ] = False,
 ) -> None:
     """Force a new cluster from one node's data, after losing the majority or from a copied data directory.
 
@@ -81,7 +84,7 @@ def recover(
     confirmation, 3 corrupt data, 5 not a data directory, or in use.
     """
     require_node("raftstorage recover")
-    flags = {"--yes": yes, "--dry-run": dry_run, "--json": as_json}
+    flags = {"--yes": yes, "--dry-run": dry_run, "--json": as_json, "--accept-log-loss": accept_log_loss}
     _exec_node_program(["recover", "--dir", str(directory), *(flag for flag, is_set in flags.items() if is_set)])
 
 

@@ -61,7 +61,7 @@ class InvariantChecker:
         self.linked: set[int] = set()  # indexes of the entries whose blob chunks a node has linked
         self.committed_before_restore: list[Entry] = []
         self.preserved_index = 0  # entries up to this index must survive the restore
-        #: The applied index of each restored node that has applied nothing since the restore. Its log may have
+        #: The commit index in the copy of each restored node that has applied nothing beyond it. Its log may have
         #: diverged.
         self.unconfirmed_copies: dict[int, int] = {}
         self.diverged_nodes: set[int] = set()
@@ -107,13 +107,13 @@ class InvariantChecker:
             self._unreported[node.id] |= {each.index: each for each in node.wal.entries(first, last + 1, 1 << 30)}
 
     def on_started(self, node: SimNode) -> None:
-        self._commit[node.id] = 0
+        self._commit[node.id] = node.driver.commit_index
         self._applied[node.id] = node.engine.applied_index
         self._tids[node.id] = _last_tids(node)
         if 0 < self.unconfirmed_copies.get(node.id, 0) < node.engine.applied_index == node.wal.first_index() - 1:
             self._adopt_snapshot(node)  # the start has completed an interrupted installation
         if node.id in self.unconfirmed_copies:
-            self.unconfirmed_copies[node.id] = self.unconfirmed_copies[node.id] or node.engine.applied_index
+            self.unconfirmed_copies[node.id] = self.unconfirmed_copies[node.id] or node.driver.commit_index
             return
         # The recovery has applied these entries, or the previous incarnation died before it reported them.
         for index in range(len(self.committed) + 1, node.engine.applied_index + 1):
@@ -121,6 +121,13 @@ class InvariantChecker:
                 raise Violation(f"{node.name} starts with entry {index} applied, which its log never had")
             self._check_committed(node, self._unreported[node.id][index])
         self._compare_digest(node)
+        self._check_hint(node)
+
+    def _check_hint(self, node: SimNode) -> None:
+        """Check that the commit hint of a starting node covers only entries that a node has applied."""
+        applied, hinted = node.engine.applied_index, node.driver.commit_index
+        if node.wal.entries(applied + 1, hinted + 1, 1 << 30) != self.committed[applied:hinted]:
+            raise Violation(f"the commit hint of {node.name} commits entry {hinted}, which is not committed")
 
     def on_installed(self, node: SimNode) -> None:
         """Check a node that has replaced its state with a snapshot."""
@@ -227,15 +234,21 @@ class InvariantChecker:
         if newly and driver._core.log.term(commit) != driver.term:
             raise Violation(f"{node.name} leads in term {driver.term} and commits an older term's entry {commit}")
         self._commit[node.id] = commit
-        if node.id in self.unconfirmed_copies:
-            self._adopt_timeline(node)
         for entry, outcome in entries:
             if entry.index != self._applied[node.id] + 1:
                 raise Violation(f"{node.name} applies entry {entry.index} after {self._applied[node.id]}")
             self._applied[node.id] = entry.index
             if not node.log_has(entry):
                 raise Violation(f"{node.name} applies entry {entry.index} before it is in its own log")
-            self._check_committed(node, entry)
+            if entry.index <= self.unconfirmed_copies.get(node.id, 0):  # it replays up to its commit hint
+                if [entry] != self.committed_before_restore[entry.index - 1 : entry.index]:
+                    raise Violation(
+                        f"the copy of {node.name} applies entry {entry.index}, which was not committed"
+                    )
+            else:
+                if node.id in self.unconfirmed_copies:
+                    self._adopt_timeline(node)
+                self._check_committed(node, entry)
             for number, result in outcome.participants or [(database_number(entry.data), outcome)]:
                 if result.tid is not None and not result.is_duplicate:
                     last = self._tids[node.id].get(number, b"")
@@ -259,7 +272,8 @@ class InvariantChecker:
 
     def after_entry(self, node: SimNode) -> None:
         """Compare the states of all nodes at the same indexes."""
-        if _is_digest_due(node.engine.applied_index):
+        index = node.engine.applied_index
+        if _is_digest_due(index) and index > self.unconfirmed_copies.get(node.id, 0):
             self._compare_digest(node)
 
     def _check_committed(self, node: SimNode, entry: Entry) -> None:

@@ -6,15 +6,18 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable, Sequence
-from functools import cache
+from functools import cache, partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, NoReturn, TypeVar
 
 from raftstorage.node.assembly import Environment, NodeComponents, Replication, Settings
+from raftstorage.node.datadir.commit_hint import CommitHint
 from raftstorage.node.datadir.disk_space import DiskUsage
 from raftstorage.node.datadir.identity import NodeIdentity
-from raftstorage.node.datadir.startup import DurableState, recover_state, skip_terms
+from raftstorage.node.datadir.log_check import FlushedState, check_log
+from raftstorage.node.datadir.segment_record import SegmentRecord
+from raftstorage.node.datadir.startup import DurableState, applied_membership, recover_state, skip_terms
 from raftstorage.node.engine.addressing import command_prefix, database_number
 from raftstorage.node.engine.engine import TRANSACTION_ID_RETENTION
 from raftstorage.node.engine.types import ApplyResult, EngineError
@@ -42,7 +45,7 @@ from raftstorage.node.service.handshake import ReadShare
 from raftstorage.node.service.router import StorageRouter
 from raftstorage.node.service.storage import StorageService
 from raftstorage.node.service.validation import SessionLimits
-from raftstorage.node.snapshots.install import InstallError
+from raftstorage.node.snapshots.install import InstallError, remove_stale_databases
 from raftstorage.node.wal import Wal, WalError
 from raftstorage.proto import INTERLEAVED_LEVEL, SUBSCRIPTIONS_LEVEL
 from raftstorage.proto import raft_pb2 as raft_pb
@@ -70,6 +73,7 @@ KILLED = 137
 #: Log retention sizes; each node draws one. The smallest leaves almost no entries to catch up from.
 KEEP_BYTES = (256, 256, 1 << 10, 8 << 10)
 COMPACTION_INTERVAL_SECONDS = 0.5
+HINT_INTERVAL_SECONDS = 0.2
 RESERVE = AMPLE_BYTES // 10
 #: Number of objects that the leader marks before it saves the progress of garbage collection in the log.
 GC_SAVE_INTERVAL = 3
@@ -221,8 +225,12 @@ class SimNode:
 
     def _open(self) -> None:
         assert self.loop is not None
-        wal = Wal.open(LOG, segment_bytes=self.segment_bytes, cache_bytes=4 << 10, files=self.files)
+        wal = Wal.open(
+            LOG, segment_bytes=self.segment_bytes, cache_bytes=4 << 10, files=self.files, read_only=True
+        )
         store, installed = self.databases.open()
+        record = SegmentRecord(DIRECTORY, self._identity.instance, self.databases.disk)
+        check_log(wal, FlushedState.read(partial(store.get, "meta")), installed, self._identity, record)
         state = SimDatabases(
             store,
             self.crash_point,
@@ -236,7 +244,10 @@ class SimNode:
         self.state = state
         self.engine = state.default
         self._checker.on_log_opened(self)
-        durable = recover_state(wal, state, installed, self._identity)
+        self.hint = CommitHint(DIRECTORY, wal, self.databases.disk)
+        remove_stale_databases(DIRECTORY, self.databases.disk)
+        recover_state(wal, state, installed, self._identity, record)
+        durable = DurableState(wal, state, applied_membership(state, self._identity), self.hint)
         restored, self._is_copy = self._is_copy, False
         if restored:
             skip_terms(wal)
@@ -270,6 +281,7 @@ class SimNode:
             log_keep_bytes=min(KEEP_BYTES),
             log_keep_seconds=1e9,
             compaction_interval_seconds=COMPACTION_INTERVAL_SECONDS,
+            hint_interval_seconds=HINT_INTERVAL_SECONDS,
             disk_reserve_bytes=RESERVE,
             zones=self.zones,
         )

@@ -21,7 +21,6 @@ from raftstorage.node.snapshots.install import (
     InstalledDatabase,
     current_database,
     database_name,
-    remove_stale_databases,
 )
 from raftstorage.node.snapshots.receiver import FetchOptions, SnapshotFetcher
 from raftstorage.node.snapshots.sender import ServeOptions, SnapshotStore
@@ -121,7 +120,6 @@ class Databases:
 
     def open(self) -> tuple[SimStore, InstalledDatabase]:
         """Open the current database at startup. Raises EngineError if durable files were lost, or InstallError."""
-        remove_stale_databases(DIRECTORY, self.disk)
         installed = current_database(DIRECTORY, self.disk)
         fetched_files = self._fetched_files.get(installed.name, {})
         if fetched_files and self.disk.directory_contents(DIRECTORY / installed.name) != fetched_files:

@@ -20,8 +20,8 @@ import resource
 import shutil
 import time
 from collections import Counter
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Any
 from weakref import WeakSet
@@ -235,6 +235,17 @@ def _translate_errors(action: str, failure: type[EngineError] = EngineError) -> 
         raise failure(f"cannot {action} the database: {error}") from error
 
 
+def _explain_open_failure(directory: Path, error: Exception) -> EngineError:
+    # RocksDB creates new files whenever it opens a database, so opening fails on a full disk. Report that case
+    # separately, because the data is not corrupt.
+    if any(reason in str(error) for reason in _DISK_FULL_MESSAGES):
+        return EngineWriteError(f"not enough disk space to open the database in {directory}: {error}")
+    hint = ""
+    if os.strerror(errno.ENOENT) in str(error):
+        hint = ". A file is missing, which can happen if the directory was copied while the database was open"
+    return EngineError(f"cannot open the database in {directory}: {error}{hint}")
+
+
 class RocksStore:
     """A `KeyValueStore` backed by a RocksDB database in its own directory.
 
@@ -255,19 +266,7 @@ class RocksStore:
             self._directory_stat = directory.stat()
         except Exception as error:
             register_close()
-            # RocksDB creates new files whenever it opens a database, so opening fails on a full disk. Report that
-            # case separately, because the data is not corrupt.
-            if any(reason in str(error) for reason in _DISK_FULL_MESSAGES):
-                raise EngineWriteError(
-                    f"not enough disk space to open the database in {directory}: {error}"
-                ) from error
-            missing = os.strerror(errno.ENOENT) in str(error)
-            hint = (
-                ". A file is missing, which can happen if the directory was copied while the database was open"
-                if missing
-                else ""
-            )
-            raise EngineError(f"cannot open the database in {directory}: {error}{hint}") from error
+            raise _explain_open_failure(directory, error) from error
         self.blob_files = LinkedBlobFiles(directory)
         self._directory = directory
         self._table_bytes = table
@@ -537,6 +536,33 @@ def peek_meta(directory: Path, prefix: bytes) -> dict[bytes, bytes] | None:
     finally:
         database.close()
     return items
+
+
+@contextmanager
+def open_meta_reader(directory: Path) -> Iterator[Callable[[bytes], bytes | None]]:
+    """Open a database read-only, which deletes no file, and yield a function that reads a key of `meta`.
+
+    A directory without a database has no keys. Raises the same errors as `RocksStore`.
+    """
+    if not (directory / "CURRENT").exists():
+        yield lambda key: None
+        return
+    with ExitStack() as close:
+        register_open()
+        close.callback(register_close)
+        options, reading = _options(CACHE_BYTES), rocksdict.AccessType.read_only()
+        try:
+            database = rocksdict.Rdict(str(directory), options, {"default": options}, reading)
+        except Exception as error:
+            raise _explain_open_failure(directory, error) from error
+        close.callback(database.close)
+
+        def get_meta(key: bytes) -> bytes | None:
+            with _translate_errors("read"):
+                value: bytes | None = database.get(_PREFIXES["meta"] + key)
+            return value
+
+        yield get_meta
 
 
 def open_store(directory: Path, cache_bytes: int = CACHE_BYTES) -> RocksStore:

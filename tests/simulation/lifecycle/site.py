@@ -5,14 +5,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 from unittest import mock
 
 from raftstorage.client import ClientStorage
 from raftstorage.client.cluster import Cluster
 from raftstorage.node.datadir import force_new_cluster
-from raftstorage.node.datadir.startup import applied_membership
+from raftstorage.node.datadir.startup import DurableState, applied_membership
 from raftstorage.node.engine.engine import Engine
 from raftstorage.node.rpc.auth import Caller
 from raftstorage.node.service import shared
@@ -143,9 +142,12 @@ class Site:
         self.disconnect()
         self._wait(lambda: node.driver.applied_index == node.driver.last_index)
         membership = applied_membership(node.state, node._identity)
-        durable: Any = SimpleNamespace(wal=node.wal, databases=node.state, membership=membership)
+        durable = DurableState(node.wal, node.state, membership, node.hint)
         with mock.patch.multiple(
-            force_new_cluster, record_start=mock.DEFAULT, new_instance=lambda: rng.randbytes(16).hex()
+            force_new_cluster,
+            record_start=mock.DEFAULT,
+            SegmentRecord=mock.DEFAULT,
+            new_instance=lambda: rng.randbytes(16).hex(),
         ):
             force_new_cluster.Recovery(mock.Mock(), node._identity, durable).recover()
         self.stop()

@@ -6,7 +6,7 @@ from contextlib import AbstractContextManager
 from typing import Any
 from unittest import mock
 
-from raftstorage.node.datadir import startup
+from raftstorage.node.datadir import log_check
 from raftstorage.node.engine.databases import Databases
 from raftstorage.node.engine.state import SharedState
 from raftstorage.node.membership.members import MembershipManager
@@ -80,7 +80,7 @@ def resets_the_log_before_the_database_switch() -> AbstractContextManager[object
 
 def does_not_finish_an_installation() -> AbstractContextManager[object]:
     """Do not reset the log at startup after a crash between the database switch and the log reset."""
-    return mock.patch.object(startup, "_log_covers", lambda wal, index, term: True)
+    return mock.patch.object(log_check, "log_covers", lambda wal, index, term: True)
 
 
 def forgets_the_snapshots_term() -> AbstractContextManager[object]:

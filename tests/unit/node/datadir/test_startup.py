@@ -3,7 +3,10 @@
 from contextlib import closing
 
 import pytest
-from raftstorage.node.datadir.startup import compact_file_entries, reconcile_log
+from raftstorage.node.datadir.identity import NodeIdentity
+from raftstorage.node.datadir.log_check import FlushedState, check_log
+from raftstorage.node.datadir.segment_record import SegmentRecord
+from raftstorage.node.datadir.startup import compact_file_entries, recover_state
 from raftstorage.node.engine.types import EngineError
 from raftstorage.node.raft.membership import Membership
 from raftstorage.node.raft.types import Entry, EntryKind
@@ -21,7 +24,9 @@ def reconcile(directory, applied, installed):
     feed(engine, *[b""] * applied)
     with closing(filled(directory, 8)) as wal:
         cut(wal, 4)
-        reconcile_log(wal, engine.databases, installed)
+        identity, record = NodeIdentity("", 1, {}), SegmentRecord(directory, "")
+        check_log(wal, FlushedState(applied), installed, identity, record)
+        recover_state(wal, engine.databases, installed, identity, record)
 
 
 @pytest.mark.parametrize(
