@@ -303,7 +303,7 @@ async def _is_still_member(directory: NodeDirectory, identity: NodeIdentity, opt
     mine = [each for leader in leaders[:1] for each in leader.members if each.node_id == identity.node_id]
     if not leaders or not identity.members or (mine and mine[0].instance in ("", identity.instance)):
         return True
-    wal = Wal.open(directory.log)
+    wal = Wal.open(directory.log, read_only=True)
     try:
         empty = wal.last_index() == 0
     finally:

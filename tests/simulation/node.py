@@ -5,11 +5,13 @@ clock.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from contextlib import contextmanager
 from functools import cache, partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, NoReturn, TypeVar
+from unittest import mock
 
 from raftstorage.node.assembly import Environment, NodeComponents, Replication, Settings
 from raftstorage.node.datadir.commit_hint import CommitHint
@@ -96,6 +98,13 @@ CONGESTED_CHANCE = 0.02  # probability of a write stall each time the driver che
 def metrics() -> NodeMetrics:
     """Return one shared set of metrics. The simulator never reads them."""
     return NodeMetrics()
+
+
+@contextmanager
+def without_restart_records() -> Iterator[None]:
+    """Write no commit hint and no segment record, as on a full disk. Their syncs can hide a missing sync."""
+    with mock.patch.object(CommitHint, "save_forever"), mock.patch.object(SegmentRecord, "advance"):
+        yield
 
 
 def _is_fragment(command: bytes) -> bool:

@@ -23,7 +23,7 @@ from tests.simulation.campaign import Campaign
 from tests.simulation.contenders import RESERVATION_SCENARIO
 from tests.simulation.crash_points import CRASH_POINTS, DIRECTORY_STEP, PACK_POINTS
 from tests.simulation.invariants import InvariantChecker
-from tests.simulation.node import SimNode
+from tests.simulation.node import SimNode, without_restart_records
 from tests.simulation.restores import RESTORE_SCENARIO
 from tests.simulation.simulation import Plan, Result, Simulation
 from tests.simulation.subscriber import Subscriber
@@ -98,6 +98,7 @@ def test_a_seed_passes(number: int) -> None:
     assert not run(number).failure
 
 
+@without_restart_records()
 def test_the_checker_follows_a_recovery_that_applies_and_compacts_entries() -> None:
     """In this run, a sole voter with blob files exits after a failed sync, and finds three entries in its log."""
     on_started, compacted = InvariantChecker.on_started, []
@@ -111,24 +112,28 @@ def test_the_checker_follows_a_recovery_that_applies_and_compacts_entries() -> N
     assert max(compacted) > 0, "no recovery compacted an unreported entry: choose another seed"
 
 
+@without_restart_records()
 def test_the_checker_accepts_a_pack_before_the_first_subscription() -> None:
     with mock.patch.object(Subscriber, "check", autospec=True, side_effect=Subscriber.check) as check:
         assert not Simulation(Plan.draw(12310141)).run().failure
     assert any(call.args[1].packed_unsubscribed for call in check.call_args_list), "choose another seed"
 
 
+@without_restart_records()
 def test_leadership_reaches_a_voter_whose_last_write_was_slow_after_the_next_commit() -> None:
     result = Simulation(Plan.draw(31200478)).run()
     assert not result.failure
     assert result.counts["slow disks in an idle cluster"], "choose another seed"
 
 
+@without_restart_records()
 def test_joint_commits_resume_after_a_pack_has_passed_a_disconnected_client() -> None:
     trace: list[str] = []
     assert not Simulation(Plan.draw(33000972), trace.append).run().failure
     assert any("c16 restarts at" in line for line in trace), "choose another seed"
 
 
+@without_restart_records()
 def test_the_checker_accepts_a_restored_nodes_snapshot_that_a_restart_installs() -> None:
     on_started, adopted = InvariantChecker.on_started, []
 
@@ -142,6 +147,7 @@ def test_the_checker_accepts_a_restored_nodes_snapshot_that_a_restart_installs()
     assert any(adopted), "no restart installed a restored node's snapshot: choose another seed"
 
 
+@without_restart_records()
 def test_a_first_snapshot_survives_a_crash_in_its_activation_and_a_later_power_cut() -> None:
     """The node crashes before it syncs the rename of its `database` file, so the next start must sync it."""
     plan = Plan.draw(31500177)
