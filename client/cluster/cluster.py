@@ -293,7 +293,7 @@ class Cluster:
 
     def _on_checked(self) -> None:
         self._direct.check_streams()
-        self.metrics.publish_outage()
+        self.metrics.publish_if_outdated()
 
     # ---- opening and closing ---------------------------------------------------------------------------
 

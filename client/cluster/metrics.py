@@ -5,6 +5,7 @@ from __future__ import annotations
 import collections
 import os
 import threading
+import time
 import weakref
 from bisect import bisect_left
 from collections.abc import Callable, Iterator, Sequence
@@ -26,6 +27,8 @@ BUCKETS = (0.0002, 0.0005, 0.001, 0.002, 0.005, 0.01, 0.02, 0.05, 0.1, 0.25, 0.5
 MAX_CLOSED_LABELS = 100
 #: If the metrics stay locked for this long, a storage's last update finishes in the background.
 CLOSE_TIMEOUT_SECONDS = 1.0
+#: In multiprocess mode, a thread publishes the statistics if no call has done so for this long.
+MAX_PUBLISH_DELAY_SECONDS = 2.0
 
 
 class ConnectionStats(NamedTuple):
@@ -45,8 +48,9 @@ class BulkHistogram(Histogram):
             self._buckets[bucket].inc(count)
 
 
-def _is_multiprocess() -> bool:
-    return any(map(os.environ.get, ("PROMETHEUS_MULTIPROC_DIR", "prometheus_multiproc_dir")))
+def get_multiprocess_directory() -> str:
+    """Return the directory of prometheus_client's multiprocess mode, or "" if that mode is off."""
+    return os.environ.get("PROMETHEUS_MULTIPROC_DIR") or os.environ.get("prometheus_multiproc_dir", "")  # noqa: SIM112
 
 
 def _take_all(values: list[float]) -> list[float]:
@@ -101,7 +105,7 @@ class _Families:
     def record_closed(self, storage: str) -> None:
         """Record that a storage was closed. If too many are closed, remove the time series of the oldest."""
         self.closed[storage] = None
-        if len(self.closed) > MAX_CLOSED_LABELS and not _is_multiprocess():  # that mode cannot remove series
+        if len(self.closed) > MAX_CLOSED_LABELS and not get_multiprocess_directory():  # its files keep all series
             del self.closed[oldest := next(iter(self.closed))]
             own = [each for each in vars(self).values() if isinstance(each, Counter | Gauge | Histogram)]
             for family in (*own, *self.publisher.forget(oldest)):
@@ -203,7 +207,7 @@ class _StatsPublisher(Collector):
                 owner.flush_calls()
                 now = get_stats()
                 connection = owner.connection_stats()
-                owner.published_outage = connection[1:]
+                owner.published_stats, owner.published_at = connection, time.monotonic()
                 for name in self._gauges:
                     source = connection if name in ConnectionStats._fields else now
                     sums[name, storage] = sums.get((name, storage), 0) + getattr(source, name)
@@ -260,8 +264,8 @@ class Metrics:
         self._barrier_fallbacks = families.barrier_fallbacks.labels(storage)
         #: Returns the storage's connection statistics. May be called from any thread.
         self.connection_stats: Callable[[], ConnectionStats] = lambda: ConnectionStats(0, False)
-        self.published_outage = (False, False)
-        self._is_multiprocess = _is_multiprocess()
+        self.published_stats, self.published_at = ConnectionStats(0, False), 0.0
+        self._is_multiprocess = bool(get_multiprocess_directory())
         #: Returns the latency histogram for a kind of call.
         self.seconds: Callable[[str], BulkHistogram] = cache(partial(families.seconds.labels, storage))
         self._retries: Callable[[str], Counter] = cache(partial(families.retries.labels, storage))
@@ -324,12 +328,18 @@ class Metrics:
         if not self._families.publisher.is_busy():  # a signal handler cannot wait for the interrupted update
             self._families.publisher.publish(self)
 
-    def publish_outage(self) -> None:
-        """In multiprocess mode, publish the statistics if an outage has begun or ended. Does not block.
+    def publish_if_outdated(self) -> None:
+        """In multiprocess mode, publish the start or end of an outage, and overdue changes. Does not block.
 
-        In that mode only completed calls publish them, and during an outage no call may complete.
+        In that mode only completed calls publish the statistics, and an idle or waiting process completes none.
         """
-        if self._is_multiprocess and self.connection_stats()[1:] != self.published_outage:
+        if not self._is_multiprocess:
+            return
+        stats = self.connection_stats()
+        uncounted = (*self.uncounted_calls.copy().values(), self.uncounted_finishes, self.uncounted_fallbacks)
+        has_changed = any(uncounted) or stats != self.published_stats
+        is_overdue = has_changed and time.monotonic() - self.published_at >= MAX_PUBLISH_DELAY_SECONDS
+        if is_overdue or stats[1:] != self.published_stats[1:]:
             with suppress(RuntimeError):  # no thread can be started now; the next check tries again
                 start_thread(self._families.publisher.publish, f"{self._storage}-metrics")
 

@@ -3,6 +3,7 @@
 The storages of a process that name the same address and registry share one server, which runs while any of them is
 open. The address belongs to the process that bound it, so a forked child closes its copy of the socket. While
 the port is in use, a thread retries it, because its holder may be a predecessor or a script that is about to exit.
+In multiprocess mode, the holder also serves the metrics of the processes that wait: see `worker_metrics`.
 """
 
 from __future__ import annotations
@@ -12,12 +13,16 @@ import logging
 import socket
 import threading
 from contextlib import suppress
+from pathlib import Path
 from wsgiref.simple_server import WSGIRequestHandler, WSGIServer
 
 from prometheus_client import REGISTRY, CollectorRegistry, start_http_server
+from raftstorage.client.cluster.metrics import get_multiprocess_directory
 from raftstorage.proto.addresses import split_address
 from raftstorage.proto.transport.sockets import close_after_fork
 from raftstorage.proto.util.forks import check_fork, register_fork_reset
+
+from .worker_metrics import WorkerRegistry
 
 log = logging.getLogger(__name__)
 
@@ -38,13 +43,24 @@ class _Handler(WSGIRequestHandler):
         """Log nothing. The default would print a line for every scrape."""
 
 
+def _join_workers(address: str, registry: CollectorRegistry) -> WorkerRegistry | None:
+    """Return a registry of all processes that use `address`, or None if this process can serve only its own."""
+    if registry is REGISTRY and (directory := get_multiprocess_directory()):
+        try:
+            return WorkerRegistry(Path(directory), address)
+        except OSError as error:
+            log.warning("cannot share %s with other processes: %s. Check PROMETHEUS_MULTIPROC_DIR", address, error)
+    return None
+
+
 class _SharedServer:
     """Serves `registry` at `address`, as soon as the port is free. Raises any other error of binding it."""
 
     def __init__(self, address: str, registry: CollectorRegistry) -> None:
         self.users: set[MetricsServerRef] = set()
         self._address = address
-        self._registry = registry
+        self._workers = _join_workers(address, registry)
+        self._registry = self._workers or registry
         self._server: WSGIServer | None = None
         self._thread: threading.Thread | None = None
         self._retry_thread: threading.Thread | None = None
@@ -52,15 +68,18 @@ class _SharedServer:
         self._is_inherited = False
         try:
             self._listen()
-        except OSError as error:
-            if error.errno != errno.EADDRINUSE:
+        except (OSError, UnicodeError) as error:
+            if not isinstance(error, OSError) or error.errno != errno.EADDRINUSE:
+                self.stop()
                 raise
-            log.warning(
-                "this process serves no metrics yet, because it cannot listen on %s: %s. It takes over the port "
-                "once that is free. To scrape several processes, give each its own metrics_address",
-                address,
-                error,
-            )
+            if self._workers is None or not self._workers.list_running():
+                log.warning(
+                    "this process serves no metrics yet, because it cannot listen on %s: %s. It takes over the "
+                    "port once that is free. To scrape several processes, give each its own metrics_address, or "
+                    "set PROMETHEUS_MULTIPROC_DIR for all of them",
+                    address,
+                    error,
+                )
             self._retry_thread = threading.Thread(target=self._retry, name="raftstorage-metrics", daemon=True)
             self._retry_thread.start()
 
@@ -85,6 +104,8 @@ class _SharedServer:
                 return
 
     def stop(self) -> None:
+        if self._workers is not None and not self._stopped.is_set():
+            self._workers.leave()
         self._stopped.set()
         if threading.current_thread() in (self._thread, self._retry_thread):
             threading.Thread(target=self.stop, daemon=True).start()  # in a finalizer, which cannot wait for itself

@@ -423,8 +423,9 @@ OTHER_AREAS = (
         ),
         Group(
             """client/storage/lifecycle client/storage/metrics_server client/storage/private_directory
+            client/storage/worker_metrics
             proto/util/forks""",
-            "client/storage/test_lifecycle* client/storage/test_metrics_server",
+            "client/storage/test_lifecycle* client/storage/test_metrics_server client/storage/test_worker_metrics",
         ),
         Group(
             "client/storage",

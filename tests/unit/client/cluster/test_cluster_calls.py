@@ -299,11 +299,11 @@ def test_the_state_of_the_replicas_is_reported(made):
 
 
 def test_changes_and_periodic_checks_reach_the_direct_streams(made):
-    made.metrics.publish_outage = Mock()
+    made.metrics.publish_if_outdated = Mock()
     for name in ("changed", "checked"):
         module.Replicas.call_args.kwargs[name]()
     assert made._direct.check_streams.call_count == 2
-    assert made._replicas_changed.is_set() and made.metrics.publish_outage.called
+    assert made._replicas_changed.is_set() and made.metrics.publish_if_outdated.called
 
 
 @pytest.mark.parametrize("error", [None, RequestRefused, ClientDisconnected, OSError])

@@ -192,9 +192,9 @@ def test_a_second_outage_is_published_after_a_call_has_published_the_end_of_the_
     metrics.watch_cache(lambda: CacheStatistics(*[0] * len(CacheStatistics._fields)))
     gauge = metrics._families.publisher._labelled["twice"][0]["disconnected"]
     for is_down, publish in (
-        (True, metrics.publish_outage),
+        (True, metrics.publish_if_outdated),
         (False, metrics.publish),
-        (True, metrics.publish_outage),
+        (True, metrics.publish_if_outdated),
     ):
         metrics.connection_stats = lambda is_down=is_down: ConnectionStats(0, is_down)
         publish()
