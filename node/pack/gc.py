@@ -13,7 +13,7 @@ the references of later commits from the engine.
 from __future__ import annotations
 
 import re
-from collections import deque
+from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cache
 from itertools import islice
@@ -55,6 +55,8 @@ MAX_PENDING_BYTES = 32 << 20
 SAVE_INTERVAL_OBJECTS, SAVES_PER_PASS = 50_000, 50
 #: Number of mark pages restored in one step, which takes about 1 ms.
 PAGES_PER_STEP = 100
+#: Looking up whether an object exists takes about as long as scanning this many bytes.
+LOOKUP_COST_BYTES = MAX_FAST_SCAN_BYTES // OBJECTS_PER_STEP
 
 
 class MarkBitmap:
@@ -62,20 +64,25 @@ class MarkBitmap:
 
     def __init__(self) -> None:
         self._marked: dict[int, int] = {}
-        self._grey: dict[int, int] = {}
+        # A plain dict would cross all deleted items to find its first item.
+        self._grey: OrderedDict[int, int] = OrderedDict()
         self._dirty_pages: set[int] = set()  # Pages with new marks that `changed_batches` has not returned yet.
         # Bitmap, by page, of the oids visited since the last `changed_batches` call.
         self._visited_since_save: dict[int, int] = {}
         self.visited = 0
 
-    def add(self, oid: bytes) -> None:
+    def add(self, oid: bytes, *, may_add_page: bool = True) -> bool:
+        """Mark `oid` and return True, or return False if that needs a new page and `may_add_page` is not set."""
         number = int.from_bytes(oid, "big")
         page, bit = number >> _PAGE_BITS, 1 << (number & _PAGE_MASK)
         marked = self._marked.get(page, 0)
+        if not (marked or may_add_page):
+            return False
         if not marked & bit:
             self._marked[page] = marked | bit
             self._grey[page] = self._grey.get(page, 0) | bit
             self._dirty_pages.add(page)
+        return True
 
     def __contains__(self, oid: bytes) -> bool:
         number = int.from_bytes(oid, "big")
@@ -389,11 +396,9 @@ class GarbageCollector:
         if isinstance(data, bytes):
             plain = fast_references(data) if len(data) <= MAX_FAST_SCAN_BYTES and oid != Z64 else None
             if plain is not None:
-                for reference in plain:
-                    self._marks.add(reference)
-                self._read_bytes += len(data)
-                if self._read_bytes >= MAX_FAST_SCAN_BYTES:
-                    self._read_bytes = 0
+                if plain:
+                    yield from self._mark_existing(plain)
+                if self._charge_step(len(data)):
                     yield True
                 return
             data = iter((data,))
@@ -402,19 +407,43 @@ class GarbageCollector:
             if parts:
                 yield True
             parts.append(part)
+        record = b"".join(parts)
+        parts.clear()
         inside: list[bytes] = []
         found: list[bytes] = []
         try:
-            for _ in unwrap_in_steps(b"".join(parts), inside):
+            for _ in unwrap_in_steps(record, inside):
                 yield True
             if oid == Z64 and self.pack.unless_marked and KEEP_GARBAGE_ATTRIBUTE in inside[0]:
                 raise _RootIsMarked
             for _ in scan(inside[0], found):
+                yield from self._mark_existing(found)
+                found.clear()
                 yield True
         except ValueError as error:
             raise UnreadableReferences(f"cannot read the references of object {oid.hex()} ({error})") from None
-        for reference in found:
-            self._marks.add(reference)
+        yield from self._mark_existing(found)
+
+    def _mark_existing(self, oids: Iterable[bytes]) -> Iterator[bool]:
+        """Mark `oids`, but add a page only for an object that has a revision up to the pack tid.
+
+        No other oid can be garbage, or has references at the pack tid. The size of the bitmap therefore depends
+        on the stored objects, and not on what their records claim.
+        """
+        for oid in oids:
+            if not self._marks.add(oid, may_add_page=False):
+                if self._engine.reader.latest_key(oid, self.pack.tid) is not None:
+                    self._marks.add(oid)
+                if self._charge_step(LOOKUP_COST_BYTES):
+                    yield True
+
+    def _charge_step(self, size: int) -> bool:
+        """Count `size` bytes toward the current step, and return whether the step must end."""
+        self._read_bytes += size
+        if self._read_bytes < MAX_FAST_SCAN_BYTES:
+            return False
+        self._read_bytes = 0
+        return True
 
     def _sweep(self) -> Iterator[bool]:
         start, garbage, proposed = self._collected_below, list[bytes](), 0

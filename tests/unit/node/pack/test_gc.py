@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import tracemalloc
 from unittest import mock
 
 import pytest
@@ -349,3 +350,50 @@ def collect_at_random(seed: int) -> None:
     node.pack(b"in the end......")
     node.finish()
     assert node.objects() == reachable(node.engine, node.engine.last_tid)
+
+
+@pytest.mark.parametrize("is_after_pack", [False, True])
+@pytest.mark.parametrize("records", [1, 20], ids=["one large record", "small records"])
+def test_references_to_missing_objects_take_no_memory(node: PackerNode, records: int, is_after_pack: bool) -> None:
+    missing = [number << 10 | 1023 for number in range(1, 10_000)]
+    malformed = {2 + each: missing[each::records] for each in range(records)}
+    early, late = node.write({0: malformed, 1: []}), node.write(malformed)
+    node.pack(tid=early if is_after_pack else late)
+    gc.fast_references(record())  # compiles the patterns
+    tracemalloc.start()
+    try:
+        node.finish()
+        assert tracemalloc.get_traced_memory()[1] < 10 * len(record(*missing))
+    finally:
+        tracemalloc.stop()
+    assert node.objects() == {0, *malformed}
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_sparse_oids_with_dangling_references_are_collected_exactly(node: PackerNode, seed: int) -> None:
+    rng = random.Random(seed)
+    pages = [rng.getrandbits(50) << 10 for _ in range(150)]
+    oids = [rng.choice(pages) + rng.randrange(1024) for _ in range(300)]  # the last third never exists
+    old = {oid: rng.sample(oids, rng.randrange(4)) for oid in oids[:190]} | {0: rng.sample(oids, 10)}
+    new = {oid: rng.sample(oids, 2) for oid in oids[190:200]}
+    node.pack(tid=node.write(old))
+    node.write(new)
+    node.finish()
+    graph, reachable = old | new, {0, *new}
+    while more := {each for oid in reachable for each in graph[oid] if each in graph} - reachable:
+        reachable |= more
+    assert node.objects() == reachable != set(graph)
+
+
+@pytest.mark.parametrize(
+    "state",
+    [b"N" * 20_000, b"N" + b"\x94" * 20_000, b"B\0\x50\0\0" + bytes(0x5000) + b"r\0\x50\0\0"],
+    ids=["stack", "memo", "gap in the memo"],
+)
+def test_a_record_with_too_many_values_stops_only_the_collection(node: PackerNode, state: bytes) -> None:
+    with mock.patch.object(harness, "record", lambda: b"cmodule\nClass\n." + state + b"."):
+        node.write({0: [], 1: []})
+    node.pack()
+    with mock.patch("raftstorage.proto.records.MAX_HELD_VALUES", 10_000):
+        node.finish()
+    assert "cannot read the references of object 0000" in node.packer.problem and node.objects() == {0, 1}
