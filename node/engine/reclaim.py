@@ -11,6 +11,7 @@ from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
 from raftstorage.node.engine.blob_data.linked_files import LinkedFiles
+from raftstorage.node.engine.counters import CHECKED_FILES, WASTED_BYTES
 from raftstorage.node.engine.engine import Engine
 from raftstorage.node.engine.schema import seal, unseal
 from raftstorage.node.engine.state import SharedState
@@ -48,7 +49,8 @@ class SpaceReclaimer:
         self._dropped: dict[int, int] = {}
 
     def reload(self) -> None:
-        """Load the list of dropped databases from a newly opened store."""
+        """Load the wasted bytes and the list of dropped databases from a newly opened store."""
+        self._shared.wasted_bytes = WASTED_BYTES.read(self._shared.store)
         self._dropped = {}
         for key, sealed in scan_prefix(self._shared.store, "packing", _UNRECLAIMED_KEY):
             number = int.from_bytes(key[len(_UNRECLAIMED_KEY) :])
@@ -105,10 +107,14 @@ class SpaceReclaimer:
         for number, pack_id in deletions.packs.items():
             if number in self._engines:
                 self._engines[number].packs.mark_reclaimed(pack_id)
-        if deletions.dropped:
-            self._shared.store.write([("packing", _unreclaimed_key(number), None) for number in deletions.dropped])
-            self._dropped = {n: slot for n, slot in self._dropped.items() if n not in deletions.dropped}
-        self._shared.wasted_bytes -= deletions.wasted_bytes  # Later deletions need another pass.
+        shared = self._shared
+        self._dropped = {n: slot for n, slot in self._dropped.items() if n not in deletions.dropped}
+        # Later deletions need another pass. A snapshot may have lowered the count since the last step.
+        shared.wasted_bytes = max(0, shared.wasted_bytes - deletions.wasted_bytes)
+        changes: list[Change] = [("packing", _unreclaimed_key(number), None) for number in deletions.dropped]
+        changes.append(WASTED_BYTES.as_change(shared.wasted_bytes))
+        changes.append(CHECKED_FILES.as_change(self._linked_files.checked_count))
+        shared.store.write(changes)
 
 
 def _unreclaimed_key(number: int) -> bytes:

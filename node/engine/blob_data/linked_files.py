@@ -13,6 +13,7 @@ from pathlib import Path
 
 import google_crc32c
 from raftstorage.node.engine.catalog import Catalog
+from raftstorage.node.engine.counters import CHECKED_FILES
 from raftstorage.node.engine.schema import LINKED_CHUNKS_FORMAT, FileExtent, read_file_extent, seal
 from raftstorage.node.engine.state import SharedState
 from raftstorage.node.engine.store.blob_files import BlobFiles, LogSegment, LogSegments
@@ -49,9 +50,11 @@ class LinkedFiles:
         self._copy_queue: deque[tuple[str, bytes]] = deque()
 
     def reload(self) -> None:
-        """Discard the pending work of the previous store."""
+        """Discard the pending work of the previous store, and count the files that no cleanup has seen."""
         self._copy_queue = deque()
         self._applied_files, self._last_file = frozenset(), b""
+        files, checked = len(self._shared.store.blob_files.sizes()), CHECKED_FILES.read(self._shared.store)
+        self._linked_count = files - checked if files >= checked else files  # A cleanup may have been cut short.
         if self._can_drop_or_offload:
             self.schedule_cleanup()  # The node may have stopped before it freed dropped or offloaded blobs.
 
@@ -107,6 +110,11 @@ class LinkedFiles:
     def is_cleanup_due(self) -> bool:
         """Whether enough files were linked to justify a search for unused files, or one has left the log."""
         return self._linked_count >= self.cleanup_threshold or not self._postponed <= self._files_in_log()
+
+    @property
+    def checked_count(self) -> int:
+        """The number of files that were linked before the latest cleanup began, and still exist."""
+        return max(0, len(self._shared.store.blob_files.sizes()) - self._linked_count)
 
     def schedule_cleanup(self) -> None:
         """Request an early search for unreferenced files, which a crash may have left behind."""

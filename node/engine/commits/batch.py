@@ -13,6 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any
 
+from raftstorage.node.engine.counters import WASTED_BYTES
 from raftstorage.node.engine.state import EngineState, SharedState
 from raftstorage.node.engine.store.kv import Change
 
@@ -25,6 +26,7 @@ class WriteBatch:
         self._default = default
         self._changes: list[Change] = []
         self._named: dict[int, EngineState] = {}  # The named databases that have staged entries, by number.
+        self._written_waste = 0  # `wasted_bytes` as of the previous batch.
         #: True if the batch must be written before the next entry is staged.
         self.is_closed = False
         #: Called once, after the batch is in the store and before the applied index advances.
@@ -44,6 +46,8 @@ class WriteBatch:
         for state in self._named.values():
             if state.slot_store is not None:
                 changes += state.slot_store.encode_changes([state.as_change()])
+        if self._shared.wasted_bytes != self._written_waste:
+            changes.append(WASTED_BYTES.as_change(self._shared.wasted_bytes))
         changes.append(self._default.as_change())
         return self._shared.store.prepare(changes)
 
@@ -57,6 +61,7 @@ class WriteBatch:
             return
         shared.store.write(self.prepare() if prepared is None else prepared)
         self._changes.clear()
+        self._written_waste = shared.wasted_bytes
         self._default.mark_written()
         while self._named:
             self._named.popitem()[1].mark_written()

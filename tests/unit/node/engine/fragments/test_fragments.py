@@ -57,7 +57,7 @@ def holds_only_visible_data(engine: StoreEngine) -> None:
     gone = {b"gone" + tid: listed[tid] - left[tid] for tid in heads if left[tid] < listed[tid]}
     packing = {key: schema.unseal("packing", key, value) for key, value in store.scan("packing", b"")}
     assert {key: int.from_bytes(value, "big") for key, value in packing.items() if len(key) == 12} == gone
-    assert packing.keys() - gone.keys() <= {b"pack", b"removal"}
+    assert packing.keys() - gone.keys() <= {b"pack", b"removal", b"wasted"}
     chunks = {schema.chunk_key(key, number) for key, stub in stubs.items() for number in range(stub.chunks)}
     assert {key for key, _ in store.scan("data", b"")} == chunks
     pages = {schema.page_key(head.first_fragment, page) for head in heads.values() for page in range(head.pages)}
