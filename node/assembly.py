@@ -266,6 +266,7 @@ class NodeComponents:
             room=self.disk.level_for_writes,
             scarce=self.disk.is_low_on_space,
             full_peers=peers.disk_full_peers,
+            is_cluster_full=self.disk.is_cluster_full,
             level=lambda: driver.membership.level,
         )
 

@@ -415,7 +415,7 @@ class Invalidation(_message.Message):
     def __init__(self, tid: _Optional[bytes] = ..., oids: _Optional[_Iterable[bytes]] = ..., more: _Optional[bool] = ...) -> None: ...
 
 class Failure(_message.Message):
-    __slots__ = ("code", "reason", "message", "oid", "serial", "expected_serial", "leader", "data", "retry_after_ms", "over_quota", "is_corrupt")
+    __slots__ = ("code", "reason", "message", "oid", "serial", "expected_serial", "leader", "data", "retry_after_ms", "over_quota", "is_corrupt", "is_cluster_full")
     CODE_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
     MESSAGE_FIELD_NUMBER: _ClassVar[int]
@@ -427,6 +427,7 @@ class Failure(_message.Message):
     RETRY_AFTER_MS_FIELD_NUMBER: _ClassVar[int]
     OVER_QUOTA_FIELD_NUMBER: _ClassVar[int]
     IS_CORRUPT_FIELD_NUMBER: _ClassVar[int]
+    IS_CLUSTER_FULL_FIELD_NUMBER: _ClassVar[int]
     code: int
     reason: Reason
     message: str
@@ -438,7 +439,8 @@ class Failure(_message.Message):
     retry_after_ms: int
     over_quota: bool
     is_corrupt: bool
-    def __init__(self, code: _Optional[int] = ..., reason: _Optional[_Union[Reason, str]] = ..., message: _Optional[str] = ..., oid: _Optional[bytes] = ..., serial: _Optional[bytes] = ..., expected_serial: _Optional[bytes] = ..., leader: _Optional[_Union[Leader, _Mapping]] = ..., data: _Optional[bytes] = ..., retry_after_ms: _Optional[int] = ..., over_quota: _Optional[bool] = ..., is_corrupt: _Optional[bool] = ...) -> None: ...
+    is_cluster_full: bool
+    def __init__(self, code: _Optional[int] = ..., reason: _Optional[_Union[Reason, str]] = ..., message: _Optional[str] = ..., oid: _Optional[bytes] = ..., serial: _Optional[bytes] = ..., expected_serial: _Optional[bytes] = ..., leader: _Optional[_Union[Leader, _Mapping]] = ..., data: _Optional[bytes] = ..., retry_after_ms: _Optional[int] = ..., over_quota: _Optional[bool] = ..., is_corrupt: _Optional[bool] = ..., is_cluster_full: _Optional[bool] = ...) -> None: ...
 
 class LoadBefore(_message.Message):
     __slots__ = ("oid", "before", "at_least", "in_pieces", "siblings")

@@ -7,6 +7,7 @@ shared event loop (see loop.py and replicas.py).
 from __future__ import annotations
 
 import logging
+import math
 import os
 import random
 import secrets
@@ -225,6 +226,9 @@ class Cluster:
         )
         self._replicas.table.initial_reads = rng.random
         self.context = self._replicas.context  # passed to every flow
+        #: Limits the wait for disk space of uploads, votes and commits: see `routing/space_wait.py`. A storage
+        #: sets it while an application's transaction holds the commit lock.
+        self.space_timeout = math.inf
         self._catch_up = self._replicas.catch_up
         self._direct = DirectStreamPool(self._replicas.table)
         self._latest_tid_query = LatestTidQuery(
@@ -734,7 +738,12 @@ class Cluster:
                 )
 
     def call_leader(
-        self, call: Call, timeout: float | None = None, *, epoch: int | None = None
+        self,
+        call: Call,
+        timeout: float | None = None,
+        *,
+        epoch: int | None = None,
+        space_timeout: float = math.inf,
     ) -> tuple[pb.Event, str]:
         """Send an idempotent request, such as a vote, to the leader. Return the response and the leader's address.
 
@@ -743,9 +752,10 @@ class Cluster:
         """
         seconds = self.wait_timeout if timeout is None else timeout
         make_retry = partial(retry.without_blobs, call) if call.blobs else None
-        event, address = self._run(
-            call.kind, leader_flow(self.context, call, seconds, make_retry=make_retry), epoch
-        )
+        if call.kind == "vote":
+            space_timeout = self.space_timeout
+        flow = leader_flow(self.context, call, seconds, make_retry=make_retry, space_timeout=space_timeout)
+        event, address = self._run(call.kind, flow, epoch)
         if event.vote.conflicts:
             self._wait_for_winners(event.vote)
         return event, address
@@ -781,7 +791,9 @@ class Cluster:
             ClientDisconnected: The transaction was never sent.
             CommitOutcomeUnknown: The transaction was sent, but no node confirmed the outcome in time.
         """
-        return self._commit(transaction_id, body, voted_at, epoch, trace, self.commit_timeout, ticket)
+        return self._commit(
+            transaction_id, body, voted_at, epoch, trace, self.commit_timeout, ticket, self.space_timeout
+        )
 
     def _commit(
         self,
@@ -792,6 +804,7 @@ class Cluster:
         trace: str,
         timeout: float,
         ticket: int = 0,
+        space_timeout: float = math.inf,
     ) -> bytes:
         invalidations = self.invalidations
         current_epoch = invalidations.accepted_epoch
@@ -802,7 +815,16 @@ class Cluster:
             and self.context.clock() > self._catch_up.defer_after
         )
         invalidations.is_deferred |= defers
-        flow = self._replicas.commit(transaction_id, body, voted_at, timeout, trace, defers=defers, ticket=ticket)
+        flow = self._replicas.commit(
+            transaction_id,
+            body,
+            voted_at,
+            timeout,
+            trace,
+            defers=defers,
+            ticket=ticket,
+            space_timeout=space_timeout,
+        )
         try:
             event, address = self._run("finish" if voted_at else "commit", flow, epoch)
         except CommitOutcomeUnknown as unknown:
@@ -825,7 +847,10 @@ class Cluster:
         epoch: int,
     ) -> FlowRunner | None:
         """Start one participant of a joint commit. Call this on the event loop. See `commit` for the arguments."""
-        flow = self._replicas.commit(transaction_id, body, voted_at, timeout, trace, joint=joint)
+        limit = self.space_timeout if voted_at else math.inf  # a commit without a vote may have been sent before
+        flow = self._replicas.commit(
+            transaction_id, body, voted_at, timeout, trace, joint=joint, space_timeout=limit
+        )
         return self._replicas.launch(flow, result, epoch)
 
     def record_joint_commit(
@@ -855,7 +880,7 @@ class Cluster:
         transaction_id, body, epoch = unknown.transaction_id, unknown.body, unknown.era
         try:
             try:
-                return self.commit(transaction_id, body, epoch=epoch)
+                return self._commit(transaction_id, body, "", epoch, "", self.commit_timeout)
             except ClusterRolledBack:
                 if epoch is None:
                     raise

@@ -5,6 +5,7 @@ Both keep several requests in flight, and resume after a failover. See `retry.py
 
 from __future__ import annotations
 
+import math
 from collections.abc import Generator, Set
 from typing import NamedTuple, Protocol
 
@@ -32,6 +33,7 @@ from .retry import (
     read_timeout_error,
     retry_after_seconds,
 )
+from .space_wait import SpaceWait
 
 #: Another chunk is sent only while fewer bytes than this are unacknowledged. This stays below the leader's limit
 #: for a session's queued chunks.
@@ -64,7 +66,8 @@ class Source(Protocol):
 class Upload:
     """Uploads a blob of `size` bytes into the log.
 
-    The flow raises ClientDisconnected, StorageBusy or StorageFull after `timeout` seconds without progress.
+    The flow raises ClientDisconnected, StorageBusy or StorageFull after `timeout` seconds without progress. See
+    `leader_flow` for `space_timeout`.
     """
 
     def __init__(
@@ -76,6 +79,7 @@ class Upload:
         timeout: float,
         *,
         restored: bool = False,
+        space_timeout: float = math.inf,
     ) -> None:
         self._context = context
         self._table, self._clock, self._random = context.table, context.clock, context.random
@@ -85,6 +89,7 @@ class Upload:
         self._size = size
         self._timeout = timeout
         self._backoff = Backoff()
+        self._space_wait = SpaceWait(space_timeout)
         self._stored = 0  # bytes confirmed to be in the log
         self._max_stored = 0
         self._deadline = self._clock() + timeout
@@ -129,7 +134,9 @@ class Upload:
             pause = self._backoff.next(self._random)
             if last.reason in OVERLOAD_REASONS:
                 self._context.count_rejection(last.reason)
-                pause = retry_after_seconds(last, self._random) or pause
+                if not (longest := self._space_wait.record_rejection(last, self._clock())):
+                    raise leader_timeout_error(last, "an upload", table)
+                pause = min(longest, retry_after_seconds(last, self._random) or pause)
                 if last.reason == pb.STORAGE_FULL:
                     self._deadline = min(self._deadline, self._clock() + self._context.disk_full_timeout)
             if last.reason != pb.NOT_LEADER:
@@ -227,6 +234,7 @@ class Upload:
         self._stored = max(self._stored, size)
         if self._stored > self._max_stored:
             self._max_stored = self._stored
+            self._space_wait.record_progress()
             self._deadline = self._clock() + self._timeout
             self._backoff.reset()
 

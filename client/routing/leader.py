@@ -3,7 +3,7 @@
     SEND    -> WAIT      a replica was chosen          WAIT  -> SEND, PAUSE   as the `Action` says
     SEND    -> PAUSE     all replicas have been tried  WAIT  -> DONE          a success, or a final rejection
     SEND    -> EXPIRED   the deadline has passed       PAUSE -> SEND          the pause is over
-                                                       PAUSE -> DONE          an earlier attempt has committed
+    WAIT    -> EXPIRED   the wait for space is over    PAUSE -> DONE          an earlier attempt has committed
 
 `REJECTION_RULES` maps each rejection to the next action. `Attempts` records what became of each request.
 
@@ -14,6 +14,7 @@ first. Any failure ends the series, and is handled like a failure of the vote or
 from __future__ import annotations
 
 import enum
+import math
 from collections import deque
 from collections.abc import Callable, Collection, Generator
 from typing import NamedTuple
@@ -45,6 +46,7 @@ from .retry import (
     retry_after_seconds,
     without_blobs,
 )
+from .space_wait import SpaceWait
 
 #: A busy leader is not retried this close to the deadline. Its response would arrive too late, and the call would
 #: fail with a timeout instead of the leader's reason.
@@ -161,6 +163,7 @@ def leader_flow(
     make_retry: Callable[[], Call] | None = None,
     start_at: str = "",
     committing: bool = False,
+    space_timeout: float = math.inf,
 ) -> Flow:
     """Send `call` to the leader, following leadership changes. If no leader is known, try any replica.
 
@@ -175,6 +178,7 @@ def leader_flow(
             the leader that holds the vote only asks the client to retry later.
         start_at: The address of the leader that holds the vote.
         committing: True if the call changes the database.
+        space_timeout: Seconds to wait if no voter can take over from a full disk. See `space_wait.py`.
 
     Raises:
         CommitOutcomeUnknown: `committing` is set, and a request that was sent may have succeeded.
@@ -182,7 +186,7 @@ def leader_flow(
         StorageFull: The cluster was low on disk space until the deadline.
         ClientDisconnected: No leader responded in time.
     """
-    progress = _LeaderCall(context, call, timeout, make_retry, start_at, committing)
+    progress = _LeaderCall(context, call, timeout, make_retry, start_at, committing, space_timeout)
     state = SEND
     try:
         while state is not DONE:
@@ -212,6 +216,7 @@ class _LeaderCall:
     _request: Call  # the request of the latest attempt
     _is_substitute: bool  # the target was chosen only because the leader was unreachable
     _series: deque[Call] | None = None  # the requests that follow if the latest attempt succeeds
+    _space_wait: SpaceWait | None = None  # created at the first rejection
     _pause_until: float
     _is_pause_fixed: bool  # only a new leader ends the pause early
 
@@ -223,6 +228,7 @@ class _LeaderCall:
         make_retry: Callable[[], Call] | None,
         start_at: str,
         committing: bool,
+        space_timeout: float,
     ) -> None:
         self.attempts = Attempts()
         #: The number of the latest attempt, from 1.
@@ -234,6 +240,7 @@ class _LeaderCall:
         self._make_retry = make_retry
         self._has_voted = bool(start_at)
         self._committing = committing
+        self._space_timeout = space_timeout
         self._deadline = clock() + timeout + call.parts.extra_timeout
         self._backoff: Backoff | None = None  # created for the first pause, which most calls never reach
         self._tried: set[str] = set()
@@ -373,11 +380,20 @@ class _LeaderCall:
             case Pause.BACKOFF:
                 return self._start_pause(0.0)
             case Pause.REQUESTED:
-                return self._start_pause(retry_after_seconds(failure, self._context.random))
+                if not (longest := self._limit_pause(failure)):
+                    return EXPIRED
+                return self._start_pause(min(longest, retry_after_seconds(failure, self._context.random)))
             case Pause.PROMOTION:
                 left = self._deadline - self._clock()
                 is_early = left > 3 * READ_ONLY_RETRY_SECONDS
                 return self._start_pause(READ_ONLY_RETRY_SECONDS if is_early else max(left, RETRY_CUTOFF_SECONDS))
+
+    def _limit_pause(self, failure: pb.Failure) -> float:
+        """Return the longest pause after an overloaded leader's rejection, or 0 if the call must fail now."""
+        if self._committing and self.attempts.may_have_succeeded(self.attempt):
+            return math.inf
+        self._space_wait = self._space_wait or SpaceWait(self._space_timeout)
+        return self._space_wait.record_rejection(failure, self._clock())
 
     def _start_pause(self, fixed_seconds: float) -> State:
         """Pause for `fixed_seconds`, or back off if that is 0."""

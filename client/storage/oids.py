@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import threading
+import time
 from collections.abc import Iterable
 
 from raftstorage.proto import OID_SKIP_LEVEL
@@ -10,6 +11,7 @@ from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.oids import skip_oids
 
 from ..cluster import Call, Cluster
+from ..routing.space_wait import APPLICATION_SPACE_TIMEOUT_SECONDS
 
 MIN_RANGE_SIZE = 64
 MAX_RANGE_SIZE = 4096
@@ -54,11 +56,14 @@ class OidAllocator:
 
     def allocate(self) -> bytes:
         """Return a new, unique oid. Raises the errors of `Cluster.call_leader`."""
+        begun = time.monotonic()  # the thread that holds the lock may be waiting for disk space
         with self._lock:
             min_oid = 0
             while self.next == self._end:
                 request = pb.AllocateOids(count=self._size, min_oid=min_oid)
-                event, _ = self._cluster.call_leader(Call("allocate_oids", request))
+                limit = min(APPLICATION_SPACE_TIMEOUT_SECONDS, self._cluster.space_timeout)
+                left = limit - (time.monotonic() - begun)
+                event, _ = self._cluster.call_leader(Call("allocate_oids", request), space_timeout=left)
                 first = int.from_bytes(event.oids.first)
                 self._end = first + event.oids.count  # set first: `skip_restored` reads both without the lock
                 self.next = min(max(first, self._min_oid), self._end)

@@ -195,6 +195,14 @@ class DiskWatcher:
         near = gauge.space.total and free < LOW_SPACE_RESERVES * gauge.reserve  # the total is 0 until measured
         return bool(near) or self.level_for_writes() is not SpaceLevel.AMPLE
 
+    def is_cluster_full(self) -> bool:
+        """Return whether this leader rejects writes, and no majority is known to have space for a new leader."""
+        if self.gauge.level is SpaceLevel.AMPLE:
+            return bool(self._blocking_full_voters())
+        led = self._voter_sets()
+        others = {node for voters in led for node in voters} - {self._node_id}
+        return is_vote_lost(led, {self._node_id, *(node for node in others if not self._peer_has_space(node))})
+
     def _blocking_full_voters(self) -> list[int]:
         """Return the voters whose full disks block writes.
 

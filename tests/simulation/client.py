@@ -22,6 +22,7 @@ from raftstorage.client.routing.blobs import Chunk, Upload
 from raftstorage.client.routing.leader import leader_flow
 from raftstorage.client.routing.payload import BodyWithBlobs, LargeBody
 from raftstorage.client.routing.retry import Call, Flow
+from raftstorage.client.routing.space_wait import APPLICATION_SPACE_TIMEOUT_SECONDS
 from raftstorage.client.storage.read.readahead import records_by_oid, store_in_cache
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.carried_blobs import CarriedBlob
@@ -513,7 +514,13 @@ class SimClient:
         vote = retry.vote_call(work.transaction_id, work.body, ticket, has_merged)
         make_retry = partial(retry.without_blobs, vote) if vote.blobs else None
         try:
-            flow = leader_flow(self.context, vote, LEADER_TIMEOUT_SECONDS, make_retry=make_retry)
+            flow = leader_flow(
+                self.context,
+                vote,
+                LEADER_TIMEOUT_SECONDS,
+                make_retry=make_retry,
+                space_timeout=APPLICATION_SPACE_TIMEOUT_SECONDS,
+            )
             return await self.run_flow(flow, epoch=epoch)
         except Refused as refused:
             if refused.failure.reason != pb.NO_UPLOAD or not vote.blobs:

@@ -16,9 +16,9 @@ from typing import TypeVar
 
 import google_crc32c
 from raftstorage.client.errors import BlobDamaged, ClusterError, RequestRefused
-from raftstorage.client.routing.blobs import Chunk, Download, Upload
+from raftstorage.client.routing.blobs import Chunk, Download, Source, Upload
 from raftstorage.client.routing.payload import Body, BodyWithBlobs, LargeBody
-from raftstorage.client.routing.retry import Call
+from raftstorage.client.routing.retry import Call, Flow
 from raftstorage.proto import (
     BLOB_CHUNK_BYTES,
     DISCARD_UPLOADS_LEVEL,
@@ -283,7 +283,7 @@ def upload(cluster: Cluster, descriptor: int, *, durable: bool = False, restored
         return pb.Blob(upload_id=upload_id)
     keep_freed_memory()
     source = FileSource(descriptor, size, durable=durable)
-    flow = Upload(cluster.context, source, upload_id, size, cluster.wait_timeout, restored=restored).run()
+    flow = _create_upload_flow(cluster, source, upload_id, size, restored=restored)
     try:
         cluster.run_piped("upload", flow, source)
         source.sync()
@@ -292,6 +292,11 @@ def upload(cluster: Cluster, descriptor: int, *, durable: bool = False, restored
         raise
     cluster.metrics.count_blob_bytes("sent", size)
     return pb.Blob(upload_id=upload_id, size=size, crc32c=source.crc32c)
+
+
+def _create_upload_flow(cluster: Cluster, source: Source, upload_id: bytes, size: int, *, restored: bool) -> Flow:
+    context, timeout, space_timeout = cluster.context, cluster.wait_timeout, cluster.space_timeout
+    return Upload(context, source, upload_id, size, timeout, restored=restored, space_timeout=space_timeout).run()
 
 
 def discard_uploads(cluster: Cluster, upload_ids: Sequence[bytes]) -> None:
@@ -313,9 +318,7 @@ class SmallUpload:
         self._waiter: Waiter[tuple[pb.Event, str]] | None = None
         if data:
             source = _SingleChunkSource(data, self.blob.crc32c)
-            flow = Upload(
-                cluster.context, source, self.blob.upload_id, len(data), cluster.wait_timeout, restored=restored
-            ).run()
+            flow = _create_upload_flow(cluster, source, self.blob.upload_id, len(data), restored=restored)
             self._waiter = cluster.start(flow)
             cluster.metrics.count_blob_bytes("sent", len(data))
 

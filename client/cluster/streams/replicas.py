@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import random
 import time
 from collections import deque
@@ -759,6 +760,7 @@ class Replicas:
         joint: pb.Joint | None = None,
         defers: bool = False,
         ticket: int = 0,
+        space_timeout: float = math.inf,
     ) -> Flow:
         """Return a flow that commits exactly once.
 
@@ -782,6 +784,7 @@ class Replicas:
             make_retry=whole if voted_at or ticket else None,
             start_at=voted_at,
             committing=True,
+            space_timeout=space_timeout,
         )
 
     def record_commit(self, committed: pb.Committed, address: str, epoch: int) -> None:

@@ -17,6 +17,7 @@ from raftstorage.client.cluster.calls.joint import resolve_joint_outcome
 from raftstorage.client.cluster.calls.outcomes import require_remembered
 from raftstorage.client.errors import ClientDisconnected, ClusterError, RequestRefused
 from raftstorage.client.routing.retry import error_after_send
+from raftstorage.client.routing.space_wait import APPLICATION_SPACE_TIMEOUT_SECONDS
 from raftstorage.client.zodb import POSException
 
 from ..errors import CommitOutcomeUnknown, to_zodb_error, zodb_errors
@@ -136,6 +137,7 @@ class Committer:
         # `extend` and `map` acquire the lock and record that in one atomic step. An asynchronous exception, such
         # as Ctrl-C, therefore arrives either before the lock is acquired or after `taken` shows that it is.
         taken: list[bool] = []
+        waited = 0.0
         try:
             taken.extend(map(self._commit_lock.acquire, (False,)))
             if not taken[0]:
@@ -155,6 +157,8 @@ class Committer:
             active.committing_since = now = time.monotonic()
             active.began_at = vars(self.thread_state).pop("began_at", now)
             self._owner, self._lock_number = threading.current_thread(), next(_lock_order)
+            # The threads ahead may have been waiting for disk space, and these waits must not add up.
+            self._storage.cluster.space_timeout = math.inf if tid else APPLICATION_SPACE_TIMEOUT_SECONDS - waited
             self._phase = active
         except BaseException:
             if any(taken):
@@ -214,6 +218,7 @@ class Committer:
         """Release the commit lock without ending the commit. Either `resume` or `abort` must follow."""
         if self._phase is phase:
             self._suspended[id(phase.transaction)] = phase
+            self._storage.cluster.space_timeout = math.inf
             self._phase = None; self._commit_lock.release()  # fmt: skip # noqa: E702
 
     def resume(self, phase: Phase) -> None:
@@ -227,6 +232,8 @@ class Committer:
                     "example because the database was closed. Nothing was committed"
                 )
             self._owner, self._lock_number = threading.current_thread(), next(_lock_order)
+            if not phase.active.restoring:
+                self._storage.cluster.space_timeout = APPLICATION_SPACE_TIMEOUT_SECONDS
             self._phase = phase
         except BaseException:
             if taken:
@@ -356,7 +363,8 @@ class Committer:
     def _end_transaction(self) -> None:
         """End the current transaction and release the commit lock."""
         try:
-            phase, invalidations = self._phase, self._storage.cluster.invalidations
+            cluster = self._storage.cluster
+            phase, invalidations, cluster.space_timeout = self._phase, cluster.invalidations, math.inf
             if invalidations.held is not None:  # an exception has interrupted the commit's own cleanup
                 invalidations.release()
             if phase is not None:

@@ -52,10 +52,12 @@ class AdmissionControl:
         leader: Callable[[], pb.Leader],
         budgets: Budgets,
         rate: DrainRate,
+        is_cluster_full: Callable[[], bool],
     ) -> None:
         self.bounds = bounds
         self.metrics = metrics
         self.leader = leader
+        self.is_cluster_full = is_cluster_full
         self._driver = driver.node  # the backlog is the node's
         self._coordinator = coordinator
         self._max_blocked_per_session = limits.calls.divided_by(2)

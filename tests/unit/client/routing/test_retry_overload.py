@@ -4,6 +4,7 @@ deadline.
 
 from __future__ import annotations
 
+import math
 import random
 from typing import Any
 
@@ -113,6 +114,41 @@ def test_a_full_disk_can_have_a_shorter_timeout_than_a_busy_node(reason: int) ->
     with pytest.raises(errors.ClusterError, match=r"a commit was refused.*too much"):
         respond_until_deadline(world, retry_later(reason, 300))
     assert world.now - begun == pytest.approx(2.0 if reason == pb.STORAGE_FULL else 5.0)
+
+
+@pytest.mark.parametrize("space_timeout", [-1.0, 2.0, math.inf])
+@pytest.mark.parametrize("is_cluster_full", [True, False])
+@pytest.mark.parametrize("is_outcome_known", [True, False])
+def test_a_write_fails_early_only_if_it_has_not_committed_and_no_voter_can_take_over(
+    space_timeout: float, is_cluster_full: bool, is_outcome_known: bool
+) -> None:
+    world, full = FlowDriver(), retry_later(pb.STORAGE_FULL, 1000)
+    full.failure.is_cluster_full = is_cluster_full
+    begun = world.now
+    world.start(world.lead(committing=True, space_timeout=space_timeout))
+    with pytest.raises(errors.StorageFull if is_outcome_known else errors.CommitOutcomeUnknown):
+        respond_until_deadline(world, full if is_outcome_known else failure(pb.LEADERSHIP_LOST), full)
+    early = {-1.0: 0, 2.0: 2, math.inf: 5}[space_timeout]
+    assert world.now - begun == pytest.approx(early if is_cluster_full and is_outcome_known else 5)
+
+
+@pytest.mark.parametrize(
+    ("later", "error"),
+    [
+        (failure(pb.LEADERSHIP_LOST), errors.CommitOutcomeUnknown),
+        (retry_later(pb.STORAGE_FULL, 1000), errors.StorageFull),
+    ],
+)
+def test_a_write_gets_its_whole_timeout_back_when_the_cluster_changes(
+    later: pb.Event, error: type[Exception]
+) -> None:
+    world, full = FlowDriver(), retry_later(pb.STORAGE_FULL, 1000)
+    full.failure.is_cluster_full = True
+    begun = world.now
+    world.start(world.lead(committing=True, space_timeout=2))
+    with pytest.raises(error):
+        respond_until_deadline(world, full, later)
+    assert world.now - begun == pytest.approx(5)
 
 
 def test_a_commit_that_may_have_succeeded_is_not_reported_as_rejected() -> None:

@@ -17,12 +17,12 @@ from ZODB.utils import p64, u64
 def make_allocator(*firsts, level=OID_SKIP_LEVEL):
     """Return an allocator whose ranges start at `firsts`, and the list that will get its requests."""
 
-    def call_leader(request):
+    def call_leader(request, space_timeout):
         requests.append(request.message)
         return pb.Event(oids={"first": p64(firsts[len(requests) - 1]), "count": request.message.count}), "a"
 
     requests = []
-    return OidAllocator(Mock(call_leader=call_leader, limits=pb.Welcome(level=level))), requests
+    return OidAllocator(Mock(call_leader=call_leader, space_timeout=1, limits=pb.Welcome(level=level))), requests
 
 
 @pytest.fixture

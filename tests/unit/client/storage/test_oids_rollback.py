@@ -15,7 +15,9 @@ def test_a_rollback_to_before_a_skip_takes_two_requests(embedded):
     cluster, lost = embedded.cluster, 1 << 40
     assert cluster.supports_level(OID_SKIP_LEVEL)
     remaining = [cluster.call_leader] * 2
-    allocator = OidAllocator(mock.Mock(limits=cluster.limits, call_leader=lambda call: remaining.pop()(call)))
+    allocator = OidAllocator(
+        mock.Mock(limits=cluster.limits, space_timeout=1, call_leader=lambda call, **_: remaining.pop()(call))
+    )
     allocator.next = lost
     allocator.discard_range()
     assert int.from_bytes(allocator.allocate()) > lost

@@ -175,6 +175,30 @@ def test_a_leader_does_not_fill_the_disks_of_a_majority(
     assert world.watcher.level_for_writes() is SpaceLevel.CRITICAL, "the leader's own disk must take precedence"
 
 
+@pytest.mark.parametrize(
+    ("free", "peers", "is_full"),
+    [
+        (5000, [], False),
+        (500, [], True),
+        (500, [True], True),
+        (500, [True, True], False),
+        (10, [True, True], False),
+        (500, [True, False], True),
+        (500, [True, None], True),
+        (5000, [True, False], False),
+        (5000, [False, False], True),
+        (5000, [None, None], False),
+        (500, [True, True, True, False], False),
+    ],
+)
+def test_when_no_voter_can_take_over(free: int, peers: list[bool | None], is_full: bool) -> None:
+    world = World()
+    world.free, world.peer_space = free, dict(enumerate(peers, 2))
+    world.voter_sets = ({1, *world.peer_space},)
+    world.poll()
+    assert world.watcher.is_cluster_full() is is_full
+
+
 def test_a_measurement_failure_is_logged_once(caplog: pytest.LogCaptureFixture) -> None:
     world = World()
     world.free = 10
