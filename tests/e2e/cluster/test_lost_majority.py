@@ -11,7 +11,11 @@ from pathlib import Path
 
 import pytest
 import transaction
+from persistent.TimeStamp import TimeStamp
 from raftstorage.client import ClientStorage
+from raftstorage.node.datadir.commit_hint import CommitHint
+from raftstorage.node.raft.types import Entry, EntryKind
+from raftstorage.node.wal import Wal
 from raftstorage.ops.local import free_ports
 from ZODB.DB import DB
 
@@ -58,6 +62,35 @@ def test_node_without_a_majority_can_be_inspected_and_exported(tmp_path: Path) -
         for command in (("log", "-n", "1"), ("show", latest)):
             status, out, err = raftstorage(*command, *read_options)
             assert (status, latest in out, "may be missing from this output" in err) == (0, True, True), err
+
+
+def test_after_a_crash_an_export_has_the_applied_commits_and_counts_the_other_entries(tmp_path: Path) -> None:
+    with ForkedCluster(3) as cluster:
+        with closing(DB(ClientStorage(cluster.addresses))) as db:
+            commit(db, "a", "b")
+            latest = db.lastTransaction()
+        directory = cluster.node_directory(2)
+
+        def is_hint_current() -> bool:
+            status = cluster.status(2)
+            with closing(Wal.open(directory / "log", read_only=True)) as wal:
+                return (status.last_tid, status.applied_index) == (latest, CommitHint(directory, wal).index)
+
+        eventually(is_hint_current, "the third node to save its hint")
+        for node in (2, 1, 0):
+            cluster.kill(node)
+        with closing(Wal.open(directory / "log")) as wal:  # three entries that no majority has received
+            first = CommitHint(directory, wal).index + 1
+            wal.write(None, [Entry(wal.hard_state.term, first + n, EntryKind.NOOP) for n in range(3)])
+        cluster.start(2)
+        args = ("export", str(tmp_path / "Data.fs"), "--cluster", cluster.address(2), "--wait-timeout", "2")
+        status, out, err = raftstorage(*args, "--without-majority")
+        assert (status, "omitted: 3 log entries" in out) == (0, True), out + err
+        assert f"last transaction: {str(TimeStamp(latest))[:16].replace(' ', 'T')}" in out
+        result = json.loads(raftstorage(*args, "--without-majority", "--json")[1])
+        assert (result["last"], result["omitted_entries"]) == (latest.hex(), 3)
+    with closing(DB(str(tmp_path / "Data.fs"))) as db, db.transaction() as connection:
+        assert set(connection.root()) == {"a", "b"}
 
 
 @pytest.fixture(scope="module")
