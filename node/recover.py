@@ -17,7 +17,7 @@ from typing import Annotated
 import typer
 from persistent.TimeStamp import TimeStamp
 from raftstorage.node.datadir.force_new_cluster import StoppedNode, open_for_recovery
-from raftstorage.node.engine.types import Z64, EngineError
+from raftstorage.node.engine.types import Z64
 from raftstorage.node.options import OptionError
 from raftstorage.proto.util.text import format_count
 
@@ -37,14 +37,9 @@ def recover(
     Exit status: 0 done; 1 declined; 2 no terminal for the prompt; 3 corrupt data; 5 not a node's directory, or in
     use; 70 a write failed.
     """
-    with _preserve_ownership(directory), open_for_recovery(directory) as recovery:
+    with _preserve_ownership(directory), open_for_recovery(directory, accepts_loss=accept_log_loss) as recovery:
         stopped, history = recovery.stopped, None
         typer.echo(describe_recovery(directory, stopped), err=as_json)
-        if stopped.log_loss and not accept_log_loss:
-            raise EngineError(
-                f"{stopped.log_loss}. Prefer another node or a backup, if it is more recent. To continue without "
-                "the lost commits, copy the directory, and repeat this command with --accept-log-loss"
-            )
         if not (yes or dry_run):
             if not sys.stdin.isatty():
                 raise OptionError(

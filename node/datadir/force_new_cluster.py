@@ -22,7 +22,7 @@ from raftstorage.node.datadir.identity import (
     NodeMetadata,
     new_instance,
 )
-from raftstorage.node.datadir.log_check import PAGE_BYTES, log_covers
+from raftstorage.node.datadir.log_check import PAGE_BYTES, LogTailLost, log_covers
 from raftstorage.node.datadir.segment_record import SegmentRecord
 from raftstorage.node.datadir.startup import DurableState, open_durable_state
 from raftstorage.node.engine.types import Z64, EngineError
@@ -68,11 +68,10 @@ class Recovery:
         self._directory = directory
         self._wal = durable.wal
         databases, log = durable.databases, RaftLog(durable.wal)
-        applied, term = databases.applied_index, databases.applied_term
+        self._applied = applied, term = databases.applied_index, databases.applied_term
         last_tid = max(each.last_tid for each in databases.engines.values())
         # The database may be newer than all that remains of the log.
-        self._is_log_obsolete = bool(durable.log_loss) and not log_covers(durable.wal, applied, term)
-        if self._is_log_obsolete:
+        if durable.log_loss and not log_covers(durable.wal, applied, term):
             self.stopped = StoppedNode(identity, durable.membership, last_tid, applied, term, 0, durable.log_loss)
         else:
             self.stopped = StoppedNode(
@@ -119,13 +118,12 @@ class Recovery:
         record = SegmentRecord(self._directory.path, stopped.identity.instance)
         record.write(wal.newest_sequence + MAX_NEW_SEGMENTS + 1)
         wal.make_writable()
-        if self._is_log_obsolete:
-            wal.reset(stopped.last_index, stopped.last_term)
+        wal.reset(*self._applied)  # this keeps the entries that follow the applied entry
 
 
 @contextmanager
-def open_for_recovery(path: Path) -> Iterator[Recovery]:
-    """Lock and open a stopped node's data directory for recovery.
+def open_for_recovery(path: Path, *, accepts_loss: bool = False) -> Iterator[Recovery]:
+    """Lock and open a stopped node's data directory for recovery. See `check_log` for `accepts_loss`.
 
     Raises DirectoryError if the directory has no database or is in use, and any error of `open_durable_state`.
     """
@@ -136,7 +134,7 @@ def open_for_recovery(path: Path) -> Iterator[Recovery]:
         if directory.metadata is None:
             raise DirectoryError(f"there is no database in {path}")
         identity = directory.metadata.identity
-        with open_durable_state(directory, identity, is_recovering=True) as durable:
+        with open_durable_state(directory, identity, accepts_loss=accepts_loss) as durable:
             recovery = Recovery(directory, identity, durable)
             if durable.log_loss and not recovery.stopped.last_index:
                 raise EngineError(
@@ -151,6 +149,12 @@ def open_for_recovery(path: Path) -> Iterator[Recovery]:
                     f"{VERSIONS.level}"
                 )
             yield recovery
+    except LogTailLost as error:
+        raise LogTailLost(
+            error.loss,
+            "Prefer another node or a backup, if it is more recent. To continue without the lost commits, copy "
+            "the directory, and repeat this command with --accept-log-loss. With --dry-run, it shows what remains",
+        ) from error
     finally:
         directory.close()
 

@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from raftstorage.node.datadir.identity import NodeIdentity
 from raftstorage.node.datadir.segment_record import SegmentRecord
-from raftstorage.node.engine.schema import MEMBERSHIP_KEY, STATE_KEY, read_state, unseal
+from raftstorage.node.engine.schema import MEMBERSHIP_KEY, STATE_KEY, StoredState, read_state, unseal
 from raftstorage.node.engine.types import EngineError
 from raftstorage.node.raft.log import Configurations, RaftLog
 from raftstorage.node.raft.membership import Membership
@@ -23,18 +23,29 @@ from raftstorage.node.wal import Wal
 PAGE_BYTES = 1 << 20
 
 
+class LogTailLost(EngineError):
+    """The log has lost its latest writes. `loss` is the message without the advice."""
+
+    def __init__(self, loss: str, advice: str) -> None:
+        super().__init__(f"{loss}. {advice}")
+        self.loss = loss
+
+
 class FlushedState(NamedTuple):
-    """The applied index and the encoded membership of a database on disk."""
+    """The last applied entry and the encoded membership of a database on disk."""
 
     applied_index: int = 0
+    applied_term: int = 0
     membership: bytes = b""
 
     @classmethod
     def read(cls, get_meta: Callable[[bytes], bytes | None]) -> FlushedState:
         """Read the state from the store's `meta` family. Raises EngineError if it is corrupt or too new."""
         state, membership = get_meta(STATE_KEY), get_meta(MEMBERSHIP_KEY)
+        stored = StoredState() if state is None else read_state(state)[0]
         return cls(
-            0 if state is None else read_state(state)[0].applied_index,
+            stored.applied_index,
+            stored.term,
             b"" if membership is None else unseal("meta", MEMBERSHIP_KEY, membership),
         )
 
@@ -63,11 +74,11 @@ def check_log(
     identity: NodeIdentity,
     record: SegmentRecord,
     *,
-    is_recovering: bool = False,
+    accepts_loss: bool = False,
 ) -> str:
     """Raise EngineError if the log or the database has lost data. This changes nothing.
 
-    If `is_recovering`, a lost tail of the log is not an error, and the result describes it. Otherwise it is "".
+    If `accepts_loss`, a lost tail of the log is not an error, and the result describes it. Otherwise it is "".
     """
     applied = flushed.applied_index
     if applied < installed.index:
@@ -91,8 +102,8 @@ def check_log(
     else:
         return ""
     loss = f"{evidence}: the log has lost its tail"
-    if not is_recovering:
-        raise EngineError(f"{loss}. {_advise(wal, flushed, identity, record)}")
+    if not accepts_loss:
+        raise LogTailLost(loss, _advise(wal, flushed, identity, record))
     return loss
 
 

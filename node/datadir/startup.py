@@ -24,6 +24,7 @@ from raftstorage.node.raft.membership import Membership
 from raftstorage.node.raft.types import Entry, EntryKind, HardState
 from raftstorage.node.snapshots.install import InstalledDatabase, current_database, remove_stale_databases
 from raftstorage.node.wal import Wal
+from raftstorage.node.wal.recovery import RecordedPosition
 from raftstorage.node.wal.wal import CACHE_BYTES as LOG_CACHE_BYTES
 from raftstorage.node.wal.wal import MIN_SEGMENT_BYTES, SEGMENT_BYTES
 
@@ -57,13 +58,13 @@ def open_durable_state(
     min_segment_bytes: int = MIN_SEGMENT_BYTES,
     max_segment_bytes: int = SEGMENT_BYTES,
     shorten: Callable[[], bool] = lambda: False,
-    is_recovering: bool = False,
+    accepts_loss: bool = False,
 ) -> Iterator[DurableState]:
     """Open the node's log and database, and close them on exit.
 
     Completes a snapshot installation that a crash interrupted. On exit, the database is flushed if `flush()` is
     true. If `shorten()` is also true and the log is fully applied, the log is compacted, because the next start
-    reads all of it. See `Wal.open` for the segment sizes, and `check_log` for `is_recovering`.
+    reads all of it. See `Wal.open` for the segment sizes, and `check_log` for `accepts_loss`.
 
     Raises WalError, EngineError or InstallError if the data is corrupt or inconsistent, and OSError if I/O fails.
     No data is deleted or overwritten until `check_log` has accepted the directory.
@@ -75,6 +76,9 @@ def open_durable_state(
         database = directory.base_path / installed.name
         if not database.exists():
             remove_stale_databases(directory.path)  # raises if there is another database
+        record = SegmentRecord(directory.base_path, identity.instance)
+        with open_meta_reader(database) as get_meta:
+            flushed = FlushedState.read(get_meta)
         # Segments are preallocated. On a small disk, a segment of the default size would use up the reserve.
         segment = min(max_segment_bytes, disk_usage(directory.path).total >> 7)
         wal = Wal.open(
@@ -83,12 +87,10 @@ def open_durable_state(
             min_segment_bytes=min_segment_bytes,
             cache_bytes=log_cache_bytes,
             read_only=True,
+            recorded=RecordedPosition(record.read(), flushed.applied_index, flushed.applied_term),
         )
         close.callback(wal.close)
-        record = SegmentRecord(directory.base_path, identity.instance)
-        with open_meta_reader(database) as get_meta:
-            flushed = FlushedState.read(get_meta)
-        loss = check_log(wal, flushed, installed, identity, record, is_recovering=is_recovering)
+        loss = check_log(wal, flushed, installed, identity, record, accepts_loss=accepts_loss)
         # RocksDB does not sync the parent of its directory. The log's sync of the same parent makes it durable.
         databases = Databases(open_store(database, cache_bytes))
         close.callback(databases.close)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import struct
 from pathlib import Path
+from typing import NamedTuple
 
 from raftstorage.node.raft.types import HardState
 from raftstorage.node.wal import format as fmt
@@ -11,6 +12,14 @@ from raftstorage.node.wal.files import Files
 from raftstorage.node.wal.format import WalCorrupt
 from raftstorage.node.wal.index import EntryIndex, RecordLocation
 from raftstorage.node.wal.segment import SUFFIX, TEMPORARY, Segment
+
+
+class RecordedPosition(NamedTuple):
+    """What is recorded outside the log: the newest segment's number, and the last entry in the database."""
+
+    sequence: int
+    applied_index: int
+    applied_term: int
 
 
 class Recovery:
@@ -33,7 +42,7 @@ class Recovery:
         self.hard_state = HardState()
         self.base = (0, 0)
 
-    def read(self) -> None:
+    def read(self, recorded: RecordedPosition | None = None) -> None:
         names = self._files.names(self._directory)
         paths = [self._directory / name for name in names if name.endswith(SUFFIX)]
         data = b""
@@ -41,6 +50,8 @@ class Recovery:
             for path in paths:
                 data = self._read(path, last=path == paths[-1])
             if paths:
+                if recorded is not None and self.segments[-1].sequence < recorded.sequence:
+                    self._replace_lost_base(recorded)
                 self._check_missing()
                 self._index.compact(*self.base)
                 self._last_batch = data[self._tail : self.segments[-1].end]
@@ -154,6 +165,16 @@ class Recovery:
                 f"base {index} of term {term} cannot follow base {self.base} in a log that ends at entry {last}"
             )
         self.base = (index, term)
+
+    def _replace_lost_base(self, recorded: RecordedPosition) -> None:
+        """Start the log at its first remaining entry, if the database covers all earlier entries.
+
+        The latest BASE record is usually in the newest segment, which is missing. The term of a base below the
+        applied index is unknown, and is not needed.
+        """
+        before = self._index.base[0]
+        if self.base[0] < before <= recorded.applied_index:
+            self.base = before, recorded.applied_term if before == recorded.applied_index else 0
 
     def _check_missing(self) -> None:
         """Raise WalCorrupt unless the latest base covers every entry that is missing from disk."""

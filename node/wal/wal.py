@@ -13,7 +13,7 @@ from raftstorage.node.wal import format as fmt
 from raftstorage.node.wal.files import SYSTEM, Files
 from raftstorage.node.wal.format import WalCorrupt, WalError
 from raftstorage.node.wal.index import EntryIndex, Placement, RecordLocation
-from raftstorage.node.wal.recovery import Recovery
+from raftstorage.node.wal.recovery import RecordedPosition, Recovery
 from raftstorage.node.wal.segment import Segment
 
 SEGMENT_BYTES = 64 << 20
@@ -94,6 +94,7 @@ class Wal:
         files: Files = SYSTEM,
         clock: Callable[[], float] = time.monotonic,
         read_only: bool = False,
+        recorded: RecordedPosition | None = None,
     ) -> Wal:
         """Recover the log in `directory`, or create a new log.
 
@@ -103,6 +104,8 @@ class Wal:
             cache_bytes: The size of the in-memory cache of recent entries.
             clock: Returns the time in seconds, for `compaction_point`.
             read_only: Change no file until `make_writable` is called.
+            recorded: Lets a log without its newest segments be read. The caller must refuse such a log, or
+                `reset` it to the applied entry.
 
         Raises:
             WalCorrupt: Durable data is corrupt or missing.
@@ -112,7 +115,7 @@ class Wal:
         files.make_directory(directory)
         index = EntryIndex(cache_bytes)
         found = Recovery(files, directory, index)
-        found.read()
+        found.read(recorded)
         wal = cls(files, directory, segment_bytes, min_segment_bytes, index, found, clock)
         if not read_only:
             wal.make_writable()

@@ -157,7 +157,7 @@ def test_a_first_snapshot_survives_a_crash_in_its_activation_and_a_later_power_c
     )
     plan = replace(plan, faults=tuple(faults))
     assert not Simulation(plan).run().failure
-    with mock.patch("tests.simulation.snapshots.remove_stale_databases"):  # this function makes the sync
+    with mock.patch("tests.simulation.node.remove_stale_databases"):  # this function makes the sync
         assert "rejects an intact directory" in Simulation(plan).run().failure, "choose another seed"
 
 
