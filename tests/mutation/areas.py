@@ -191,7 +191,7 @@ SAFETY_AREAS = (
         ),
         Group(
             """node/datadir/clone_detection node/datadir/force_new_cluster node/datadir/identity
-            node/datadir/startup""",
+            node/datadir/startup node/datadir/commit_hint node/datadir/log_check node/datadir/segment_record""",
             """node/datadir node/shutdown node/embedded/test_node_replaced_directory
             node/snapshots/test_install_sweep""",
         ),
