@@ -129,6 +129,6 @@ EXAMPLES: dict[str, tuple[str, ...]] = {
     "follow": ("follow east1:7441,east2:7441,east3:7441 --cluster west1:7441",),
     "promote": ("promote west1:7441",),
     "recover": ("recover --dir ./node1 --dry-run", "recover --dir ./node1"),
-    "drill": ("drill kill-leader", "drill partition --json"),
+    "drill": ("drill kill-leader", "drill partition --json", "drill watch --cluster node-1:7441/drill"),
     "bench": ("bench --clients 1,4",),
 }

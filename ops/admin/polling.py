@@ -323,15 +323,17 @@ class ClusterPoller:
     If `addresses` is None, DEFAULT_ADDRESSES are tried, and those without a node are omitted from the results.
     Discovered members that do not respond but are connected to the leader are omitted too, because they may run
     in a network that this machine cannot reach. Such a voter is listed if other members respond at their own
-    addresses. Raises ValueError for a malformed address.
+    addresses. Raises ValueError for a malformed address. `StatusClient` describes the other arguments.
     """
 
-    def __init__(self, addresses: str | None) -> None:
+    def __init__(
+        self, addresses: str | None, access: CommandAccess = None, poll_seconds: float | None = None
+    ) -> None:
         given = DEFAULT_ADDRESSES if addresses is None else addresses.strip()
         self._directory = given if is_embedded(given) else ""
         self._given, self.database = ([], "") if self._directory else split_location(given)
         self._addresses_are_explicit = addresses is not None
-        self._client = StatusClient(self._given, False if self._directory else None, self.database)
+        self._client = StatusClient(self._given, False if self._directory else access, self.database, poll_seconds)
         self._exit_stack = ExitStack()
 
     def __enter__(self) -> ClusterPoller:

@@ -1,19 +1,23 @@
 """`raftstorage drill`: one subcommand for each fault-injection drill, plus the soak test."""
 
 import sys
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Annotated
 
 import typer
-from raftstorage.ops.arguments.options import JsonOption, duration_option, report_file_option
-from raftstorage.ops.drills.results import Limits, print_outcome
-from raftstorage.ops.drills.runner import Load, run_on_local_cluster, run_on_release
-from raftstorage.ops.drills.scenarios import DRILLS, SITE_DRILLS, Drill
+from raftstorage.ops.arguments.database import database_option
+from raftstorage.ops.arguments.options import ClusterTimeout, JsonOption, duration_option, report_file_option
+from raftstorage.ops.drills.results import Limits, Outcome, print_outcome
+from raftstorage.ops.drills.runner import run_on_local_cluster, run_on_release
+from raftstorage.ops.drills.scenarios import DRILLS, SITE_DRILLS, WATCH, Drill
+from raftstorage.ops.drills.session import LIGHT_LOAD_PAUSE_SECONDS, Load
 from raftstorage.ops.drills.target import Fault
+from raftstorage.ops.drills.watch import WatchedDatabase, watch_cluster
 from raftstorage.ops.output.errors import CommandError, require_node, require_zodb
-from raftstorage.ops.output.terminal import cli_command, echo, print_json, prompt
+from raftstorage.ops.output.terminal import cli_command, echo, escape_controls, print_json, prompt
 from raftstorage.proto.util.extras import missing_extra_message
 from raftstorage.proto.util.files import open_durably
 from rich.console import Console
@@ -26,8 +30,75 @@ _HELP = """{summary}
 
 {method}
 
-Exits with status 1 if a commit was lost or duplicated, a read was stale, or a client waited too long.{exception}
+Exits with status 1 if a commit was lost or duplicated, a read was stale, a client waited too long, or the drill
+could not finish its checks.{exception}
 """
+
+_Writers = Annotated[int, typer.Option(min=1, help="Number of writer processes.")]
+_Readers = Annotated[
+    int, typer.Option(min=1, help='Number of reader processes. Two more check "latest" and "linearizable".')
+]
+_MaxGap = Annotated[float | None, duration_option("Fail if a writer had to wait longer than this.")]
+_MaxReadGap = Annotated[float | None, duration_option("Fail if a reader had to wait longer than this.")]
+_Html = Annotated[Path | None, report_file_option("Write an HTML report (plots need matplotlib).")]
+
+
+def _log(text: str) -> None:
+    """Print a progress message. A closed terminal or pipe must not prevent the checks and the report."""
+    with suppress(OSError):
+        sys.stderr.write(f"{escape_controls(text)}\n")
+        sys.stderr.flush()
+
+
+def _report(outcome: Outcome, html: Path | None, *, as_json: bool) -> None:
+    """Write each report, even if the other cannot be written. Exits if the drill has failed."""
+    try:
+        if as_json:
+            print_json(outcome.as_json())
+        else:
+            print_outcome(outcome, Console())
+    finally:
+        if html is not None:
+            from raftstorage.ops.drills.html_report import render_report
+
+            report = render_report(outcome)
+            with open_durably(html) as file:
+                file.write(report.encode())
+    if not outcome.ok:
+        raise typer.Exit(outcome.failure_code)
+
+
+@drill_app.command(
+    WATCH.name,
+    short_help=WATCH.summary,
+    help=_HELP.format(summary=WATCH.summary, method=WATCH.method, exception=""),
+)
+@cli_command
+def drill_watch(
+    addresses: Annotated[str, database_option(role="The database that the drill writes to", target=True)],
+    duration: Annotated[float, duration_option("How long to watch. Ctrl-C ends the drill earlier.")] = 600.0,
+    other_site: Annotated[
+        str, typer.Option(help="Addresses of a second site (host:port,...). The clients follow a promotion.")
+    ] = "",
+    site_tls: Annotated[
+        Path | None, typer.Option(help="TLS directory for --other-site. Default: same as --tls.")
+    ] = None,
+    writers: _Writers = 4,
+    readers: _Readers = 1,
+    max_gap: _MaxGap = None,
+    max_read_gap: _MaxReadGap = None,
+    html: _Html = None,
+    as_json: JsonOption = False,
+    yes: Annotated[bool, typer.Option("--yes", help="Do not ask for confirmation.")] = False,
+    wait_timeout: ClusterTimeout = 30.0,
+) -> None:
+    require_zodb("raftstorage drill")
+    if site_tls is not None and not other_site:
+        raise CommandError("--site-tls requires --other-site", 2)
+    database = WatchedDatabase(addresses, other_site, site_tls)
+    load = Load(writers, readers, wait_timeout=wait_timeout, pause_seconds=LIGHT_LOAD_PAUSE_SECONDS)
+    outcome = watch_cluster(database, duration, load, Limits(max_gap, max_read_gap), _log, None if yes else prompt)
+    _report(outcome, html, as_json=as_json)
 
 
 def _register_drill(drill: Drill) -> None:
@@ -47,20 +118,16 @@ def _register_drill(drill: Drill) -> None:
     @cli_command
     def command(
         times: Annotated[int, typer.Option(*flags, min=1, help="Number of faults to inject.")] = drill.times,
-        writers: Annotated[int, typer.Option(min=1, help="Number of writer processes.")] = 4,
-        readers: Annotated[
-            int, typer.Option(min=1, help="Number of reader processes. An extra one checks for stale reads.")
-        ] = 1,
+        writers: _Writers = 4,
+        readers: _Readers = 1,
         nodes: Annotated[
             int | None,
             typer.Option(min=3, help="Number of voters in the local cluster.", show_default=str(drill.nodes)),
         ] = None,
         seconds_between: Annotated[float, duration_option("Minimum interval between faults.")] = 3.0,
-        max_gap: Annotated[float | None, duration_option("Fail if a writer had to wait longer than this.")] = None,
-        max_read_gap: Annotated[
-            float | None, duration_option("Fail if a reader had to wait longer than this.")
-        ] = None,
-        html: Annotated[Path | None, report_file_option("Write an HTML report (plots need matplotlib).")] = None,
+        max_gap: _MaxGap = None,
+        max_read_gap: _MaxReadGap = None,
+        html: _Html = None,
         as_json: JsonOption = False,
         target: Annotated[
             str | None,
@@ -81,27 +148,15 @@ def _register_drill(drill: Drill) -> None:
             require_zodb("raftstorage drill")
         load, limits = Load(writers, readers, seconds_between), Limits(max_gap, max_read_gap)
         wanted = replace(drill, times=times, nodes=nodes or drill.nodes)
-        log = partial(echo, err=True)
         if target is None:
             if kubeconfig is not None or yes:
                 raise CommandError("--kubeconfig and --yes require --target", 2)
-            outcome = run_on_local_cluster(wanted, load, limits, log)
+            outcome = run_on_local_cluster(wanted, load, limits, _log)
         else:
             if nodes is not None:
                 raise CommandError("--nodes applies only to a local cluster, and cannot be used with --target", 2)
-            outcome = run_on_release(wanted, load, limits, log, target, kubeconfig, None if yes else prompt)
-        if as_json:
-            print_json(outcome.as_json())
-        else:
-            print_outcome(outcome, Console())
-        if html is not None:
-            from raftstorage.ops.drills.html_report import render_report
-
-            report = render_report(outcome)
-            with open_durably(html) as file:
-                file.write(report.encode())
-        if not outcome.ok:
-            raise typer.Exit(1)
+            outcome = run_on_release(wanted, load, limits, _log, target, kubeconfig, None if yes else prompt)
+        _report(outcome, html, as_json=as_json)
 
 
 for _drill in (*DRILLS, *SITE_DRILLS):

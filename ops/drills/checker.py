@@ -30,12 +30,16 @@ class Ack:
 
 @dataclass(frozen=True, slots=True)
 class Read:
-    """A read transaction. `seen` maps each writer's slot name to the commit count that the reader observed."""
+    """A read transaction. `seen` maps each writer's slot name to the commit count that the reader observed.
+
+    `is_fallback` means that no leader answered the read barrier of "latest", so the client used its last state.
+    """
 
     client: int
     begun: float
     acknowledged: float
     seen: Mapping[str, int]
+    is_fallback: bool = False
 
 
 #: A completed client transaction. Its times are in seconds on a clock that all processes share.
@@ -69,22 +73,26 @@ class Report:
     retries: int  # commit attempts that were retried after an error
     gaps: tuple[Gap, ...]
     lost_with_site: tuple[Ack, ...] = ()  # not yet replicated when their site was destroyed; excluded from `lost`
+    is_checked: bool = True  # false if the commits could not be read back
 
     @property
     def ok(self) -> bool:
-        return not (self.lost or self.duplicated or self.misplaced) and self.acknowledged > 0
+        return self.is_checked and not (self.lost or self.duplicated or self.misplaced) and self.acknowledged > 0
 
     def as_json(self) -> dict[str, Any]:
+        counts = {
+            "commits_in_database": self.committed,
+            "commits_lost": len(self.lost),
+            "commits_doubled": len(self.duplicated),
+            "commits_at_wrong_tid": len(self.misplaced),
+        }
         return {
             "ok": self.ok,
             "kills": self.kills,
             "writers": self.writers,
             "seconds": round(self.seconds, 3),
             "commits_acknowledged": self.acknowledged,
-            "commits_in_database": self.committed,
-            "commits_lost": len(self.lost),
-            "commits_doubled": len(self.duplicated),
-            "commits_at_wrong_tid": len(self.misplaced),
+            **(counts if self.is_checked else dict.fromkeys(counts)),
             "commits_retried": self.retries,
             "lost": list(self.lost[:100]),
             "doubled": list(self.duplicated[:100]),
@@ -142,7 +150,7 @@ def measure_gaps(operations: Sequence[Operation], kills: Sequence[float], end: f
 
 
 def find_stale_reads(reads: Iterable[Read], acks: Sequence[Ack]) -> list[str]:
-    """Describe each linearizable read that missed a commit acknowledged before the read started."""
+    """Describe each read that missed a commit acknowledged before the read started."""
     known: dict[str, tuple[list[float], list[int]]] = {}
     for writer in {ack.writer for ack in acks}:
         own = sorted((ack.acknowledged, ack.count) for ack in acks if ack.writer == writer)
@@ -162,7 +170,7 @@ def find_stale_reads(reads: Iterable[Read], acks: Sequence[Ack]) -> list[str]:
 def analyse(
     acks: Sequence[Ack],
     kills: Sequence[float],
-    committed: Mapping[str, Sequence[str]],
+    committed: Mapping[str, Sequence[str]] | None,
     *,
     end: float,
     seconds: float,
@@ -170,19 +178,23 @@ def analyse(
     retries: int = 0,
     lost_with_site: Collection[Ack] = (),
 ) -> Report:
-    """Compare the acknowledged commits with `committed`, which maps each stored unique id to its hex tids."""
+    """Compare the acknowledged commits with `committed`, which maps each stored unique id to its hex tids.
+
+    `committed` is None if the database could not be read.
+    """
+    checked = () if committed is None else acks
+    stored = committed or {}
     return Report(
         kills=len(kills),
         writers=writers,
         seconds=seconds,
         acknowledged=len({ack.uid for ack in acks}),
-        committed=len(committed),
-        lost=tuple(sorted({ack.uid for ack in acks if ack.uid not in committed and ack not in lost_with_site})),
-        duplicated=tuple(sorted(uid for uid, tids in committed.items() if len(tids) > 1)),
-        misplaced=tuple(
-            sorted({ack.uid for ack in acks if ack.uid in committed and ack.tid not in committed[ack.uid]})
-        ),
+        committed=len(stored),
+        lost=tuple(sorted({ack.uid for ack in checked if ack.uid not in stored and ack not in lost_with_site})),
+        duplicated=tuple(sorted(uid for uid, tids in stored.items() if len(tids) > 1)),
+        misplaced=tuple(sorted({ack.uid for ack in acks if ack.uid in stored and ack.tid not in stored[ack.uid]})),
         retries=retries,
         gaps=measure_gaps(acks, kills, end),
-        lost_with_site=tuple(ack for ack in acks if ack in lost_with_site),
+        lost_with_site=tuple(ack for ack in checked if ack in lost_with_site),
+        is_checked=committed is not None,
     )

@@ -33,7 +33,7 @@ def render_report(outcome: Outcome) -> str:
         problems=(*outcome.failures, *failure_details(outcome)),
         plots=_render_plots(outcome) if soak_plot.is_available() else None,
         figures=statistics(outcome),
-        faults=zip(outcome.faults, outcome.commits.gaps, outcome.read_gaps, strict=True),
+        faults=zip(outcome.faults, outcome.commits.gaps, outcome.read_gaps, strict=True) if outcome.faults else (),
         now=datetime.now(UTC),
     )
 

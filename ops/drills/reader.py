@@ -6,7 +6,7 @@ The reader exits when its standard input is closed. It prints one JSON event per
 
 - `ready`: the reader has connected.
 - `read`: `count` transactions finished since the last such event. With CONSISTENCY, `reads` lists the start time,
-  end time and observed commit counts of each transaction.
+  end time and observed commit counts of each transaction, and whether "latest" fell back to the last known state.
 - `retry`: a transaction failed with a transient `error`.
 - `wrong`: a read was inconsistent, as described in `what`.
 
@@ -20,37 +20,53 @@ import contextlib
 import sys
 import threading
 import time
+from collections.abc import Callable
 from typing import Any
 
+from prometheus_client import CollectorRegistry
 from raftstorage.ops.drills.objects import ROOT_KEY
 from raftstorage.ops.drills.writer import CACHE_BYTES, emit_event, open_storage, watch_input
 from transaction.interfaces import TransientError
 
 PAUSE_SECONDS = 0.02
+REPORT_INTERVAL_SECONDS = 0.25
 #: The number of each writer's latest commits that a read checks.
 CHECKED_COMMITS = 5
+_STORAGE_NAME = "drill reader"
+_FALLBACK_METRIC = "raftstorage_client_barrier_fallbacks_total"
 
 
 def main(addresses: str, number: int, wait_timeout: float, consistency: str = "") -> None:
     import ZODB
 
-    stop = watch_input()
+    stop, registry = watch_input(), CollectorRegistry()
+
+    def count_fallbacks() -> float:
+        if consistency != "latest":
+            return 0.0
+        return registry.get_sample_value(_FALLBACK_METRIC, {"storage": _STORAGE_NAME}) or 0.0
+
     storage = open_storage(
         addresses,
         wait_timeout=wait_timeout,
         read_only=True,
         cache_size=CACHE_BYTES,
-        consistency="linearizable" if consistency == "linearizable" else "snapshot",
+        consistency=consistency or "snapshot",
+        name=_STORAGE_NAME,
+        registry=registry,
     )
     with contextlib.closing(ZODB.DB(storage)) as db:
         emit_event(event="ready")
-        _read_loop(db, stop, record_reads=bool(consistency))
+        _read_loop(db, stop, count_fallbacks, record_reads=bool(consistency))
 
 
-def _read_loop(db: Any, stop: threading.Event, *, record_reads: bool) -> None:
+def _read_loop(
+    db: Any, stop: threading.Event, count_fallbacks: Callable[[], float], *, record_reads: bool
+) -> None:
     newest: dict[str, int] = {}
     done, reported_at = 0, time.monotonic()
     steps: list[Any] = []
+    fallbacks = count_fallbacks()
     feed, epoch = db.storage.cluster.invalidations, 0  # the rollback epoch of the previous transaction
 
     def report_reads() -> None:
@@ -67,10 +83,11 @@ def _read_loop(db: Any, stop: threading.Event, *, record_reads: bool) -> None:
                 _check_slots(connection, newest)
             done += 1
             if record_reads:
-                steps.append((begun, time.monotonic(), dict(newest)))
+                ended, earlier_fallbacks, fallbacks = time.monotonic(), fallbacks, count_fallbacks()
+                steps.append((begun, ended, dict(newest), fallbacks > earlier_fallbacks))
         except TransientError as error:
             emit_event(event="retry", error=f"{type(error).__name__}: {error}"[:300])
-        if time.monotonic() - reported_at >= 1:
+        if time.monotonic() - reported_at >= REPORT_INTERVAL_SECONDS:
             report_reads()
             done, reported_at, steps = 0, time.monotonic(), []
     report_reads()

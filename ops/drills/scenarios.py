@@ -144,6 +144,14 @@ DRILLS = (
     ),
 )
 
+WATCH = Drill(
+    name="watch",
+    summary="Check a running cluster while you cause a fault yourself.",
+    method="The drill injects nothing: stop a node, pull a cable or switch sites while its clients run.",
+    fault=Fault.EXTERNAL,
+    subject="faults",
+)
+
 #: Drills that require a secondary site. Their clients are configured with the addresses of both sites.
 SITE_DRILLS = (
     Drill(

@@ -36,6 +36,7 @@ class Fault(enum.Enum):
     FULL_DISK = "given a full disk"
     LOSE_SITE = "killed (SIGKILL), all disks lost"
     SWITCHOVER = "demoted in a planned switchover"
+    EXTERNAL = "observed"
 
 
 class DrillTarget(Protocol):
@@ -81,7 +82,7 @@ class ClusterState:
         if 2 * len(left) <= len(self.voters):
             raise CommandError(
                 f"without {', '.join(victims)} there is no majority: {len(left)} of {len(self.voters)} voters "
-                "would be left",
+                "would be left. Add voters, or choose another drill",
                 2,
             )
 

@@ -18,6 +18,7 @@ from raftstorage.ops.drills.checker import Ack, Read
 from raftstorage.ops.drills.objects import ROOT_KEY, new_slots
 from raftstorage.ops.drills.writer import MARK_PREFIX, open_storage
 from raftstorage.ops.output.errors import CommandError
+from raftstorage.proto.util.text import format_count
 
 #: The drill fails if its clients make no progress for this long.
 PROGRESS_TIMEOUT_SECONDS = 60.0
@@ -31,19 +32,22 @@ _ACTIVITY_CHECK_SECONDS = 5.0
 
 
 class Writers:
-    """A group of writer processes, and the events they have reported. As a context manager, kills them on exit."""
+    """A group of writer processes, and the events they have reported. As a context manager, kills them on exit.
+
+    `extra_arguments` follow the command-line arguments that writers and readers share.
+    """
 
     role = "writer"
     module = "raftstorage.ops.drills.writer"
-    #: Command-line arguments that follow the ones common to writers and readers.
-    extra_arguments: tuple[str, ...] = ()
 
-    def __init__(self, count: int, addresses: str, wait_timeout: float, logs: Path) -> None:
+    def __init__(self, count: int, addresses: str, wait_timeout: float, logs: Path, *extra_arguments: str) -> None:
+        self._extra_arguments = extra_arguments
         self.acks: list[Ack] = []
         self.errors: deque[str] = deque(maxlen=5)
         self.retries = 0
         self._ready = 0
         self._active: set[int] = set()
+        self._last_begun: dict[int, float] = {}  # by process: when its latest completed transaction began
         self._stopping = False
         self._garbled = ""  # describes the first output line that was not valid JSON
         self._condition = threading.Condition()
@@ -64,7 +68,7 @@ class Writers:
         self.kill()
 
     def _start(self, number: int, addresses: str, wait_timeout: float) -> None:
-        arguments = [self.module, addresses, str(number), str(wait_timeout), *self.extra_arguments]
+        arguments = [self.module, addresses, str(number), str(wait_timeout), *self._extra_arguments]
         with self._log_path(number).open("wb") as log:
             process = spawn_module(
                 *arguments, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=log, text=True
@@ -100,6 +104,7 @@ class Writers:
     def handle_event(self, number: int, event: dict[str, Any]) -> None:
         """Record a progress event from process `number`. Called with the lock held."""
         self._active.add(number)
+        self._last_begun[number] = event["begun"]
         done = event["begun"], event["acknowledged"]
         self.acks.append(Ack(number, event["uid"], event["tid"], *done, event["count"]))
 
@@ -129,17 +134,19 @@ class Writers:
 
         self._wait(enough, f"{count} commits after a fault")
 
-    def _wait(self, condition: Callable[[], bool], what: str) -> None:
-        deadline = time.monotonic() + PROGRESS_TIMEOUT_SECONDS
+    def wait_resumed(self, since: float, timeout: float) -> None:
+        """Wait until every process has completed a transaction begun after `since`, or raise CommandError."""
+        self._wait(lambda: min(self._last_begun.values()) > since, f"each {self.role} to resume", timeout)
+
+    def _wait(self, condition: Callable[[], bool], what: str, timeout: float = PROGRESS_TIMEOUT_SECONDS) -> None:
+        deadline = time.monotonic() + timeout
         with self._condition:
             while not condition():
                 self.check_alive()
                 left = deadline - time.monotonic()
                 if left <= 0:
                     last = f"; last error: {self.errors[-1]}" if self.errors else ""
-                    raise CommandError(
-                        f"timed out after {PROGRESS_TIMEOUT_SECONDS:.0f} s waiting for {what}{last}"
-                    )
+                    raise CommandError(f"timed out after {timeout:.0f} s waiting for {what}{last}")
                 self._condition.wait(min(left, 1.0))
 
     def check_alive(self) -> None:
@@ -150,26 +157,27 @@ class Writers:
         if self._garbled:
             raise CommandError(f"{self._garbled}, which is not a valid event")
         for number, process in enumerate(self._processes):
-            if process.poll() is not None and not self._stopping:
+            if process.poll() is not None and (process.returncode or not self._stopping):
                 lines = self._log_path(number).read_text(errors="replace").splitlines()
                 raise CommandError(
                     f"{self.role} {number} died ({process.returncode}): {(lines or ['no output'])[-1]}"
                 )
 
-    def stop(self) -> None:
-        """Let every process finish its current transaction, and read its remaining events."""
-        self.check_alive()
+    def request_stop(self) -> None:
+        """Ask every process to exit after its current transaction."""
         self._stopping = True
         for process in self._processes:
             if process.stdin is not None:
                 process.stdin.close()
+
+    def stop(self) -> None:
+        """Let every process finish its current transaction, and read its remaining events."""
+        self.request_stop()
         for number, process in enumerate(self._processes):
             try:
-                code = process.wait(PROGRESS_TIMEOUT_SECONDS)
+                process.wait(PROGRESS_TIMEOUT_SECONDS)
             except subprocess.TimeoutExpired:
                 raise CommandError(f"{self.role} {number} did not exit") from None
-            if code != 0:
-                raise CommandError(f"{self.role} {number} exited with code {code}")
         for thread in self._threads:
             thread.join()
         self.check_alive()
@@ -202,8 +210,8 @@ class Readers(Writers):
         self.wrong_reads: list[str] = []
         self.recorded_reads: list[Read] = []
         if consistency:
-            self.role, self.extra_arguments = f"{consistency} reader", (consistency,)
-        super().__init__(count, addresses, wait_timeout, logs)
+            self.role = f"{consistency} reader"
+        super().__init__(count, addresses, wait_timeout, logs, consistency)
 
     def handle_event(self, number: int, event: dict[str, Any]) -> None:
         if event["event"] == "wrong":
@@ -212,7 +220,18 @@ class Readers(Writers):
         self.reads += event["count"]
         if event["count"]:
             self._active.add(number)
-        self.recorded_reads += [Read(number, begun, ended, seen) for begun, ended, seen in event.get("reads", ())]
+        for read in event.get("reads", ()):
+            self.recorded_reads.append(Read(number, *read))
+            self._last_begun[number] = self.recorded_reads[-1].begun
+
+
+def describe_writes(writers: int, database: str) -> str:
+    """Describe what a drill stores, for a confirmation prompt."""
+    where = f"the database {database}" if database else "the database"
+    return (
+        f"{format_count(writers, 'writer')} will commit to {where} under root()[{ROOT_KEY!r}]. "
+        "That key is removed at the end, and the next pack reclaims the space."
+    )
 
 
 def prepare_database(addresses: str, writers: int, wait_timeout: float) -> bytes:

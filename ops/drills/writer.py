@@ -1,6 +1,6 @@
 """A drill's writer process: commits one unique id per transaction, and reports each acknowledged commit.
 
-Usage: `python -m raftstorage.ops.drills.writer ADDRESSES NUMBER WAIT_TIMEOUT`
+Usage: `python -m raftstorage.ops.drills.writer ADDRESSES NUMBER WAIT_TIMEOUT [PAUSE_SECONDS]`
 
 The writer exits when its standard input is closed. It prints one JSON event per line:
 
@@ -58,64 +58,64 @@ def watch_input() -> threading.Event:
     return stop
 
 
-def main(addresses: str, number: int, wait_timeout: float) -> None:
+def main(addresses: str, number: int, wait_timeout: float, pause_seconds: float = 0.0) -> None:
     import ZODB
 
     stop = watch_input()
-    storage = open_storage(addresses, wait_timeout=wait_timeout, cache_size=CACHE_BYTES)
+    storage = open_storage(
+        addresses, wait_timeout=wait_timeout, commit_timeout=wait_timeout, cache_size=CACHE_BYTES
+    )
     with contextlib.closing(ZODB.DB(storage)) as db:
         manager = transaction.TransactionManager(explicit=True)
         manager.begin()
         with contextlib.closing(db.open(manager)) as connection:
-            _commit_marks(connection, number, stop)
+            _commit_marks(connection, number, stop, pause_seconds)
 
 
-def _commit_marks(connection: Any, number: int, stop: threading.Event) -> None:
+def _commit_marks(connection: Any, number: int, stop: threading.Event, pause_seconds: float) -> None:
     manager = connection.transaction_manager
     slot = connection.root()[ROOT_KEY][slot_name(number)]
     slot.count  # noqa: B018 - load the slot now, so that only commits are timed
     manager.abort()
     emit_event(event="ready")
-    while not stop.is_set():
+    while not stop.wait(pause_seconds):
         uid = uuid.uuid4().hex
         begun = time.monotonic()
         while True:
             try:
                 manager.begin()
-                slot.latest = Mark(MARK_PREFIX + uid, slot.latest)
-                slot.count += 1
-                if slot.count % DRAFT_EVERY == 0:
+                slot.latest = mark = Mark(MARK_PREFIX + uid, slot.latest)
+                slot.count = count = slot.count + 1
+                if count % DRAFT_EVERY == 0:
                     slot.draft = Draft(uid)
                 manager.commit()
+                tid = mark._p_serial
                 break
             except (TransientError, CommitOutcomeUnknown) as error:
                 manager.abort()
                 emit_event(event="retry", uid=uid, error=f"{type(error).__name__}: {error}"[:300])
-                if isinstance(error, CommitOutcomeUnknown) and _resolve_outcome(
-                    connection.db().storage, error, stop
+                if isinstance(error, CommitOutcomeUnknown) and (
+                    tid := _resolve_outcome(connection.db().storage, error, stop)
                 ):
-                    manager.begin()
                     break
                 if stop.is_set():
                     return
         acknowledged = time.monotonic()
-        tid, count = slot._p_serial.hex(), slot.count
-        emit_event(event="ack", uid=uid, tid=tid, count=count, begun=begun, acknowledged=acknowledged)
-        slot.latest._p_deactivate()
+        emit_event(event="ack", uid=uid, tid=tid.hex(), count=count, begun=begun, acknowledged=acknowledged)
+        mark._p_deactivate()
 
 
-def _resolve_outcome(storage: Any, unknown: Exception, stop: threading.Event) -> bool:
-    """Query the outcome of a commit until it is known. Returns False if it did not commit, or `stop` is set."""
+def _resolve_outcome(storage: Any, unknown: Exception, stop: threading.Event) -> bytes:
+    """Query a commit's outcome until it is known. Returns its tid, or b"" if it failed or `stop` is set."""
     while not stop.is_set():
         try:
-            storage.commit_outcome(unknown)
+            return bytes(storage.commit_outcome(unknown))
         except CommitOutcomeUnknown:
             continue  # still unknown after `commit_timeout`, so query again
         except TransientError:
-            return False
-        return True
-    return False
+            break
+    return b""
 
 
 if __name__ == "__main__":
-    main(sys.argv[1], int(sys.argv[2]), float(sys.argv[3]))
+    main(sys.argv[1], int(sys.argv[2]), *map(float, sys.argv[3:]))

@@ -174,7 +174,7 @@ def _exit_on_broken_pipe() -> NoReturn:
     raise typer.Exit(EXIT_BROKEN_PIPE) from None
 
 
-def _escape_controls(text: str) -> str:
+def escape_controls(text: str) -> str:
     """Show control characters as escape sequences. Any message may quote text that a client has stored."""
     return _CONTROL_CHARACTERS.sub(lambda found: found[0].encode("unicode_escape").decode(), text)
 
@@ -185,7 +185,7 @@ def echo(text: str, err: bool = False) -> None:
     if stream is None:
         return
     try:
-        stream.write(f"{_escape_controls(text)}\n")
+        stream.write(f"{escape_controls(text)}\n")
         stream.flush()
     except BrokenPipeError:
         _exit_on_broken_pipe()
@@ -193,7 +193,7 @@ def echo(text: str, err: bool = False) -> None:
 
 def prompt(question: str) -> str:
     """Prompt the user and return the reply. Raises CommandError if standard input is at end of file."""
-    sys.stderr.write(_escape_controls(question))
+    sys.stderr.write(escape_controls(question))
     sys.stderr.flush()
     if not (answer := sys.stdin.readline()):
         raise CommandError("cannot ask for confirmation, because there is no input: use --yes", 2)
@@ -214,7 +214,7 @@ def print_result(text: str, fields: dict[str, Any], as_json: bool) -> None:
 
 def _fail(message: str, exit_code: int) -> None:
     Console(stderr=True, soft_wrap=True).print(
-        f"raftstorage: {_escape_controls(message)}", style="red", markup=False, highlight=False
+        f"raftstorage: {escape_controls(message)}", style="red", markup=False, highlight=False
     )
     raise typer.Exit(exit_code)
 

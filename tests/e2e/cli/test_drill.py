@@ -13,8 +13,9 @@ from pathlib import Path
 import pytest
 from raftstorage.ops.drills.local import FaultInjectionCluster, FaultInjectionSite
 from raftstorage.ops.drills.results import Limits
-from raftstorage.ops.drills.runner import DrillSession, Load
+from raftstorage.ops.drills.runner import FaultInjector
 from raftstorage.ops.drills.scenarios import DRILLS
+from raftstorage.ops.drills.session import DrillSession, Load
 from raftstorage.ops.drills.target import Fault, query_state
 from raftstorage.ops.local import ProcessHandle
 from rich.console import Console
@@ -72,13 +73,12 @@ def test_remaining_drills_run_once_on_one_cluster(disk_directory: Path, monkeypa
     short["rolling-restart"] = replace(
         short["rolling-restart"], select_victims=lambda state, site: each_node(state, site)[-2:]
     )
-    with (
-        FullDiskAwaitingSite(ForkedFaultInjectionCluster(3, disk_directory / "cluster"), learner=True) as site,
-        DrillSession(site, Load(writers=1, seconds_between=0.0), lines.append) as session,
-    ):
-        periods = [session.run_drill(each) for each in short.values()]
-        session.finish()
-        outcomes = {period.drill.name: session.outcome(period, Limits()) for period in periods}
+    with FullDiskAwaitingSite(ForkedFaultInjectionCluster(3, disk_directory / "cluster"), learner=True) as site:
+        session = DrillSession(site.addresses, [], Load(writers=1, seconds_between=0.0), lines.append)
+        injectors = [FaultInjector(each, site, session) for each in short.values()]
+        session.run(lambda: [each.run() for each in injectors])
+    periods = [each.period for each in injectors]
+    outcomes = {period.drill.name: session.outcome(period, Limits(), periods) for period in periods}
     print("\n".join(lines))
     assert {name: each.failures for name, each in outcomes.items()} == dict.fromkeys(outcomes, ())
     assert len(outcomes) == 8

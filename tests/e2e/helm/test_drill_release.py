@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import json
+import os
 from collections.abc import Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
@@ -17,11 +18,13 @@ from raftstorage.ops.drills.results import Limits
 from raftstorage.ops.drills.runner import Load, run_on_release
 from raftstorage.ops.drills.scenarios import DRILLS
 from raftstorage.ops.output.errors import CommandError
+from ZODB.blob import Blob
 
 from tests.e2e.helm.api_server import ApiServer, Object
 from tests.e2e.helm.value_matrix import MATRIX
 from tests.support.commands import run_command
 from tests.support.helm.charts import parse, template
+from tests.support.polling import wait_for
 
 if TYPE_CHECKING:
     from collections.abc import Callable
@@ -141,6 +144,36 @@ def test_a_release_loses_its_leaders_volume(
     db = ZODB.DB(open_storage(cluster.addresses, consistency="linearizable"))
     with db.transaction() as connection:
         assert ROOT_KEY not in connection.root()
+
+
+def flip_bit(directory: Path, content: bytes) -> bool:
+    """Corrupt `content` in the database files. Returns False if no file has it yet."""
+    for path in filter(Path.is_file, directory.rglob("*")):
+        if (offset := path.read_bytes().find(content)) >= 0:
+            with path.open("r+b") as file:
+                file.seek(offset)
+                file.write(bytes([content[0] ^ 1]))
+            return True
+    return False
+
+
+def test_no_volume_is_deleted_while_a_follower_has_undetected_corruption(
+    start_cluster: Callable[..., LocalCluster], open_storage: Callable[..., Any], tmp_path: Path
+) -> None:
+    """The corrupt data is in a database that the drill does not use."""
+    cluster = start_cluster(log_keep_mib=0)  # the nodes soon flush their databases, to compact their logs
+    run_command("database", "create", "shop", "--cluster", cluster.addresses, timeout=SECONDS)
+    storage, content = open_storage(f"{cluster.addresses}/shop", blob_dir=tmp_path / "blobs"), os.urandom(200_000)
+    with ZODB.DB(storage).transaction() as connection:
+        connection.root()["files"] = [Blob(content), *(Blob(os.urandom(200_000)) for _ in range(9))]
+    directory = cluster.node_directory((cluster.leader(timeout=60) + 1) % 3) / "db"
+    wait_for(lambda: flip_bit(directory, content[9000:9032]), "the follower to flush the blob")
+    with Mock(cluster) as mock:
+        where = "--target", "kubernetes:db/objects", "--kubeconfig", str(kubeconfig(mock, tmp_path / "config"))
+        done = run_command("drill", "lose-disk", *where, "--yes", "--writers=1", "--json", timeout=SECONDS)
+    report = json.loads(done.stdout)
+    assert (done.returncode, mock.deleted, report["faults"], report["commits_lost"]) == (1, [], [], 0)
+    assert "the verification of database shop failed" in report["failures"][0]
 
 
 def test_only_the_charts_node_pods_are_found(helm: str) -> None:

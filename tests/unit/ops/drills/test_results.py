@@ -14,7 +14,7 @@ import pytest
 from raftstorage.ops.commands.drill import drill_app
 from raftstorage.ops.drills.checker import Ack, Read, analyse, measure_gaps
 from raftstorage.ops.drills.html_report import render_report
-from raftstorage.ops.drills.results import InjectedFault, Limits, Outcome, print_outcome
+from raftstorage.ops.drills.results import FaultRecord, Limits, Outcome, print_outcome
 from raftstorage.ops.drills.scenarios import DRILLS, SITE_DRILLS
 from rich.console import Console
 from typer.testing import CliRunner
@@ -31,7 +31,7 @@ def outcome(committed: dict[str, list[str]] | None = None, **changes: Any) -> Ou
     complete = Outcome(
         drill=DRILLS[0],
         commits=analyse(acks, [4.0], found, end=9.9, seconds=9.9, writers=1),
-        faults=(InjectedFault(("node 1",), "killed", 4.0, 5.5, 7.0, "node 2"),),
+        faults=(FaultRecord(("node 1",), "killed", 4.0, 5.5, 7.0, "node 2"),),
         read_gaps=measure_gaps(reads, [4.0], 9.9),
         wrong_reads=(),
         limits=Limits(),
@@ -80,7 +80,7 @@ def test_json_extends_the_commit_report() -> None:
 
 
 def test_html_report_escapes_text() -> None:
-    fault = InjectedFault((HOSTILE,), f'">{HOSTILE}', 4.0, 5.5, 7.0, HOSTILE)
+    fault = FaultRecord((HOSTILE,), f'">{HOSTILE}', 4.0, 5.5, 7.0, HOSTILE)
     text = render_report(
         outcome(faults=(fault,), wrong_reads=(HOSTILE,), drill=replace(DRILLS[0], name=HOSTILE, summary=HOSTILE))
     )
@@ -125,7 +125,7 @@ def test_html_report_without_any_commits() -> None:
 
 
 def test_site_loss_excuses_only_unreplicated_commits_of_the_old_site() -> None:
-    fault = InjectedFault(("site 1",), "killed", 4.0, 6.5, 7.0, "node 1 of site 2", last_surviving_tid=b"\2")
+    fault = FaultRecord(("site 1",), "killed", 4.0, 6.5, 7.0, "node 1 of site 2", last_surviving_tid=b"\2")
     named, lost, at_the_new_site = (
         Ack(0, tid, tid, at, at) for tid, at in (("02", 3.6), ("03", 3.7), ("04", 6.0))
     )

@@ -72,10 +72,11 @@ def test_a_fault_is_healed_only_after_commits_that_began_with_the_fault_in_place
         inject=lambda *_: steps.append(("injected", time.monotonic())),
         heal=lambda *_: steps.append(("healed", time.monotonic())),
     )
-    session = runner.DrillSession(target, runner.Load(seconds_between=0.0), print)
-    session._writers = SimpleNamespace(wait_commits=lambda since, count: steps.append(("commits", since)))
+    session = runner.DrillSession("", [], runner.Load(seconds_between=0.0), print)
+    session.writers = SimpleNamespace(wait_commits=lambda since, count: steps.append(("commits", since)))
     monkeypatch.setattr(runner, "wait_until_healthy", lambda *_: STATE)
-    session._inject_and_recover(BY_NAME["kill-leader"], [STATE.leader])
+    monkeypatch.setattr(runner, "wait_until_ready", lambda *_: STATE)
+    runner.FaultInjector(BY_NAME["kill-leader"], target, session)._inject_and_recover([STATE.leader])
     steps.sort(key=lambda step: step[1])
     assert [name for name, _ in steps] == ["injected", "commits", "healed", "commits"]
 
@@ -111,6 +112,9 @@ def test_crashed_node_is_not_restarted(tmp_path: Path) -> None:
             ["kill-leader", "--target", "kubernetes:db/objects", "--nodes", "3"],
             "--nodes applies only to a local cluster",
         ),
+        (["watch"], "Missing option '--cluster'"),
+        (["watch", "--cluster", "embedded:db"], "needs a node that listens on a port"),
+        (["watch", "--cluster", "embedded:db", "--site-tls", "tls"], "--site-tls requires --other-site"),
         (["kill-leader", "--yes"], "require --target"),
         (["kill-leader", "--html", "/no/such/folder/page.html"], "no such directory: /no/such/folder"),
         (["kill-leader", "--html", "/"], "is a directory"),

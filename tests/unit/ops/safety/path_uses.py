@@ -53,8 +53,8 @@ PARAMETERS = {
 }
 #: Any other parameter needs a row. The argument `database` is passed on as --cluster.
 _NOT_PATHS = """--beside --clients --cluster-domain --command --fullname --host --keep --namespace --note --oid
---role --shared --site --source --steps --target --tid --time --user address client copy database leaving name
-names new_name number path release settings tids"""
+--other-site --role --shared --site --source --steps --target --tid --time --user address client copy database
+leaving name names new_name number path release settings tids"""
 _NOT_PATH_PLACEHOLDERS = {"DURATION", "N", "NAME", "NAMES", "NUMBER", "SIZE", "TIME"}
 _NODE_PATH_PLACEHOLDERS = {"PATH", "DIR", "FILE", "LOCATION", "SITE"}
 
