@@ -26,12 +26,17 @@ from raftstorage.node.datadir.commit_hint import SAVE_INTERVAL_SECONDS
 from raftstorage.node.datadir.disk_space import DiskUsage, DiskWatcher, SpaceLevel
 from raftstorage.node.datadir.identity import NodeIdentity, new_instance
 from raftstorage.node.datadir.startup import DurableState
+from raftstorage.node.engine.databases import Databases
 from raftstorage.node.engine.store.kv import KeyValueStore
+from raftstorage.node.integrity.checks import Checker
+from raftstorage.node.integrity.inspector import Inspector
+from raftstorage.node.integrity.marker import CorruptionMarker
+from raftstorage.node.integrity.monitor import IntegrityMonitor
+from raftstorage.node.integrity.snapshot_guard import IncomingGuard, OutgoingGuard
 from raftstorage.node.membership.members import LeaderMaintenance, MembershipManager
 from raftstorage.node.monitoring.metrics import NodeMetrics
-from raftstorage.node.peers.snapshots import receiver_name
 from raftstorage.node.raft.types import Config, Message, SnapshotBase
-from raftstorage.node.replica.db_compaction import reclaim_forever
+from raftstorage.node.replica.db_compaction import OPEN_GATE, ReclaimGate, reclaim_forever
 from raftstorage.node.replica.driver import Driver
 from raftstorage.node.replica.log_compaction import CHECK_INTERVAL_SECONDS, LogCompactor
 from raftstorage.node.replica.log_writer import Fatal, LogWriter, WriterFactory
@@ -42,7 +47,7 @@ from raftstorage.node.replica.transfer_policy import ZoneSettings
 from raftstorage.node.replica.transfer_watcher import PeerReports, TransferWatcher
 from raftstorage.node.service.validation import SessionLimits
 from raftstorage.node.snapshots.receiver import SnapshotFetcher
-from raftstorage.node.snapshots.sender import SnapshotStore
+from raftstorage.node.snapshots.sender import SnapshotStore, receiver_name
 from raftstorage.node.snapshots.types import SnapshotSource
 
 Service = TypeVar("Service")
@@ -95,6 +100,8 @@ class Replication:
         directory: The data directory, in which snapshots are installed.
         create_snapshot_store: Takes the arguments of `SnapshotStore` that depend on the driver.
         retention_seconds: How long the log is retained for a silent follower.
+        open_store: Opens a fetched snapshot with its compactions paused, because it may be corrupt.
+        checker: Checks a copy of the databases for corrupt data.
         is_job_running: See `TransferWatcher`.
 
     See `Driver` and `SnapshotInstaller` for the other fields.
@@ -109,6 +116,9 @@ class Replication:
     open_store: Callable[[Path], KeyValueStore]
     activate_snapshot: Callable[[SnapshotBase], None]
     retention_seconds: float
+    checker: Checker
+    open_databases: Callable[[KeyValueStore], Databases] = Databases
+    wall_clock: Callable[[], float] = time.time
     is_job_running: Callable[[], bool] = lambda: False
     clock: Callable[[], float] = time.monotonic
 
@@ -133,10 +143,13 @@ class NodeComponents:
     Call `add_storage`, start `driver` and `snapshots`, and then run `background_tasks`.
     """
 
-    #: Only a node with `Replication` has these three.
+    #: Only a node with `Replication` has these six.
     snapshots: SnapshotStore
     installer: SnapshotInstaller
     transfers: TransferWatcher
+    marker: CorruptionMarker
+    inspector: Inspector
+    integrity: IntegrityMonitor
     #: `add_storage` sets these two.
     members: MembershipManager
     leadership: LeaderMaintenance
@@ -173,11 +186,17 @@ class NodeComponents:
         )
         self.disk = self._create_disk_watcher()
         self._compactor = self._create_compactor()
+        self._reclaim_gate = OPEN_GATE
         if replication is not None:
             self._add_snapshots(replication)
-            self.transfers = TransferWatcher(
-                self.driver, self.disk, replication.peers, settings.zones, replication.is_job_running
+            fetcher = replication.fetcher
+            self.marker = CorruptionMarker(
+                self.driver, replication.directory, fetcher.files, fetcher.worker, replication.wall_clock
             )
+            self.transfers = TransferWatcher(
+                self.driver, self.disk, replication.peers, settings.zones, replication.is_job_running, self.marker
+            )
+            self._add_integrity(replication)
 
     def _create_disk_watcher(self) -> DiskWatcher:
         driver, peers = self.driver, self._peers
@@ -233,10 +252,20 @@ class NodeComponents:
             replication.clock,
         )
 
+    def _add_integrity(self, replication: Replication) -> None:
+        driver, wal, marker = self.driver, self._durable.wal, self.marker
+        snapshots, installer, transfers = self.snapshots, self.installer, self.transfers
+        self.inspector = Inspector(driver, wal, self.disk, snapshots, installer, marker, replication.checker)
+        incoming = IncomingGuard(driver, snapshots, installer, marker, self.inspector, transfers)
+        installer.choose, snapshots.guard = incoming.choose, OutgoingGuard(marker, self.inspector, transfers)
+        driver.on_installed.append(snapshots.invalidate)
+        self.integrity = IntegrityMonitor(driver, wal, installer, transfers, marker, self.inspector)
+        self._reclaim_gate = ReclaimGate(self.inspector.lock, lambda: marker.is_set)
+
     def find_needed_index(self) -> int | None:
         """Return the log index after which entries must be retained for other nodes, or None if no node needs any.
 
-        Entries are needed by nodes that are receiving a snapshot or catching up from the log.
+        Entries are needed by nodes that are receiving a snapshot or catching up from the log, and by a repair.
         """
         if self._replication is None:
             return None
@@ -244,7 +273,8 @@ class NodeComponents:
         peers = self.driver.needed_index(
             self._replication.retention_seconds, lambda node: store.last_sent_index(receiver_name(node))
         )
-        return min((index for index in (store.needed_index, peers) if index is not None), default=None)
+        needed = store.needed_index, peers
+        return min((index for index in needed if index is not None), default=None)
 
     def add_storage(self, create_storage: Callable[..., Service], *, is_copy: bool) -> Service:
         """Register the listeners that depend on the node's role, and return the storage service.
@@ -283,5 +313,6 @@ class NodeComponents:
             self._compactor.run(),
             self.disk.run(),
             self._save_commit_hints(),
-            reclaim_forever(self.driver, self._environment.in_thread),
+            reclaim_forever(self.driver, self._environment.in_thread, self._reclaim_gate),
+            *(() if self._replication is None else (self.integrity.run(),)),
         )

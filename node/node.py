@@ -24,7 +24,7 @@ from raftstorage.node.datadir.startup import DurableState, open_durable_state, s
 from raftstorage.node.diagnostics.problems import format_problem
 from raftstorage.node.diagnostics.status import MAX_STALL_SECONDS
 from raftstorage.node.engine.store.rocksdb import RocksStore
-from raftstorage.node.engine.types import EngineError
+from raftstorage.node.integrity.check_process import run_check
 from raftstorage.node.membership.bootstrap import check_member_list, resolve_identity
 from raftstorage.node.membership.discovery import discover_leader
 from raftstorage.node.membership.join import LearnerPromotion
@@ -40,7 +40,7 @@ from raftstorage.node.peers.handshake import PeerInfo
 from raftstorage.node.peers.health import PeerProblem, is_rejected_by_cluster
 from raftstorage.node.peers.snapshots import GrpcSnapshotSource, SnapshotService
 from raftstorage.node.peers.transport import PeerTransport
-from raftstorage.node.process.runtime import abort_process, start_background_task
+from raftstorage.node.process.runtime import abort_process, is_corruption, start_background_task
 from raftstorage.node.raft.membership import Member, Membership
 from raftstorage.node.raft.types import Config, LogDiverged, Message, NotLeader, Role, RoleChange
 from raftstorage.node.replica.driver import Driver, LeadershipLost
@@ -71,8 +71,8 @@ from raftstorage.node.upkeep.supervisor import Supervisor
 from raftstorage.node.versions import VERSIONS, Versions
 from raftstorage.proto import raft_pb2 as pb
 from raftstorage.proto.addresses import split_address
-from raftstorage.proto.admin_pb2 import ConnectionProblem, Installation
-from raftstorage.proto.settings.upkeep import BACKUP
+from raftstorage.proto.admin_pb2 import ConnectionProblem, Installation, Integrity
+from raftstorage.proto.settings.upkeep import BACKUP, VERIFY
 from raftstorage.proto.stores.locations import absolute_location
 from raftstorage.proto.transport.dialing import record_ip_hint
 from raftstorage.proto.util.tracing import get_tracer
@@ -128,9 +128,7 @@ class Node:
         #: The host:port of the gRPC server and of the metrics endpoint (empty if disabled). Set by `start`.
         self.address = ""
         self.metrics_address = ""
-        self._fatal: Callable[[BaseException], NoReturn] = lambda error: fatal(
-            explain_disk_full(self._directory.explain(error), options.directory)
-        )
+        self._exit = fatal
         self._upkeep = upkeep or UpkeepOptions()
         self._notified_role = ""
         self._tasks: set[asyncio.Task[None]] = set()
@@ -180,8 +178,9 @@ class Node:
         parts = self._assemble(durable)
         self.driver = driver = parts.driver
         self.disk, self._installer, self._transfers = parts.disk, parts.installer, parts.transfers
+        self._marker, self._inspector, self._integrity = parts.marker, parts.inspector, parts.integrity
         close.push_async_callback(parts.snapshots.stop)
-        peers.serve_snapshot = SnapshotService(parts.snapshots, self._on_snapshot_corrupt).serve
+        peers.serve_snapshot = SnapshotService(parts.snapshots).serve
         self._check_feature_level(driver.membership.level)
         await check_member_list(options, identity, driver.membership.addresses)
         driver.on_membership.append(self._on_membership_change)
@@ -206,6 +205,7 @@ class Node:
         await driver.start()
         close.push_async_callback(driver.stop)
         close.push_async_callback(self._fetcher.close)
+        close.push_async_callback(self._marker.try_to_save)
         close.push_async_callback(parts.installer.stop)
         close.push_async_callback(self._storage.close)
         self._keep_warm_lists(close)
@@ -275,7 +275,8 @@ class Node:
             create_snapshot_store=partial(SnapshotStore, directory.snapshots, options=serving),
             fetcher=self._fetcher,
             snapshot_source=self._snapshot_source,
-            open_store=partial(RocksStore, cache_bytes=options.cache_bytes),
+            open_store=partial(RocksStore, cache_bytes=options.cache_bytes, compacts=False),
+            checker=run_check,
             activate_snapshot=snapshot_activator(directory.path, durable.wal),
             retention_seconds=retention_seconds(options.log_keep_bytes),
             is_job_running=lambda: self._supervisor.is_job_heavy(),  # the supervisor is created later
@@ -305,6 +306,8 @@ class Node:
             self._tracing.register_callbacks(self.driver)
         metrics.watch_driver(self.driver, self.identity, self._is_peer_reachable)
         metrics.watch_disk(self.disk)
+        metrics.corrupt.set_function(lambda: self._marker.is_set)
+        metrics.recent_repairs.set_function(lambda: len(self._marker.repairs))
         metrics.clock_correction.set_function(lambda: clock.report().correction)
         metrics.clock_confirmed.set_function(lambda: clock.report().is_confirmed)
         metrics.clock_disputed.set_function(lambda: clock.report().is_disputed)
@@ -343,7 +346,7 @@ class Node:
         self._jobs = JobMonitor(
             options, driver.databases, self._clock.now, lambda: driver.leader == identity.node_id
         )
-        self.metrics.watch_jobs(self._jobs.is_failing)
+        self.metrics.watch_jobs(lambda job: self._jobs.is_failing(job) or (job == VERIFY and self._marker.is_set))
         admin = AdminService(driver, identity, self._members, self.versions, self._status_sources())
         self._watcher = ClusterMonitor(
             identity.node_id,
@@ -384,6 +387,13 @@ class Node:
         """Record that `stop` has closed the log and the databases without an error."""
         if error_type is None and self._notified_role == "stopped":
             record_stop(self._directory.path)
+
+    def _fatal(self, error: BaseException) -> NoReturn:
+        """End the process. A node that is restarted after corruption must not seem healthy."""
+        error = explain_disk_full(self._directory.explain(error), self.options.directory)
+        if is_corruption(error):
+            self._marker.save_before_exit(error)
+        self._exit(error)
 
     def _fail(self, error: BaseException) -> NoReturn:
         """Handle a fatal error.
@@ -447,12 +457,6 @@ class Node:
             address = peer.address
         keepalive_seconds = 0.0 if peer is None else peer.keepalive_seconds
         return GrpcSnapshotSource(address, lambda: self._peers.handshaker.hello(node_id), keepalive_seconds)
-
-    def _on_snapshot_corrupt(self, directory: Path) -> None:
-        """Fail the node. Snapshot files are hard links to database files, so the database is corrupt too."""
-        self.driver.fail(
-            EngineError(f"a file in the snapshot {directory} is corrupt, and the database shares that file")
-        )
 
     # ---- peer events -----------------------------------------------------------------------------------
 
@@ -536,6 +540,8 @@ class Node:
             upkeep=lambda: self._supervisor.status(),  # the supervisor is created later
             installation=self._report_installation,
             on_verified=self._jobs.record_verification,
+            check_files=self._inspector.check_node,
+            integrity=lambda: Integrity(finding=self._marker.finding, repairs=self._marker.repairs),
             zone=self._transfers.describe_zone,
             on_transfer_ordered=self._transfers.record_order,
         )
@@ -553,6 +559,7 @@ class Node:
         """Return this node's current problems for `raftstorage status`, one line each, with advice."""
         problems = [problem.text for problem in self._peers.problems()] + self._members.problems()
         problems += self._security.problems()
+        problems += filter(None, [self._integrity.problem()])
         problems += self._jobs.list_problems()
         problems += self._supervisor.list_problems()
         tier_problem = self._tier_reader.problem(has_offloaded_blobs(self.driver.databases))

@@ -647,17 +647,19 @@ class Latency(_message.Message):
     def __init__(self, name: _Optional[str] = ..., median: _Optional[float] = ..., highest: _Optional[float] = ...) -> None: ...
 
 class VerifyRequest(_message.Message):
-    __slots__ = ("tid", "references", "database")
+    __slots__ = ("tid", "references", "database", "checks_files")
     TID_FIELD_NUMBER: _ClassVar[int]
     REFERENCES_FIELD_NUMBER: _ClassVar[int]
     DATABASE_FIELD_NUMBER: _ClassVar[int]
+    CHECKS_FILES_FIELD_NUMBER: _ClassVar[int]
     tid: bytes
     references: bool
     database: str
-    def __init__(self, tid: _Optional[bytes] = ..., references: _Optional[bool] = ..., database: _Optional[str] = ...) -> None: ...
+    checks_files: bool
+    def __init__(self, tid: _Optional[bytes] = ..., references: _Optional[bool] = ..., database: _Optional[str] = ..., checks_files: _Optional[bool] = ...) -> None: ...
 
 class VerifyReport(_message.Message):
-    __slots__ = ("tid", "packed", "records", "bytes", "blobs", "objects", "problems", "digest", "done", "database")
+    __slots__ = ("tid", "packed", "records", "bytes", "blobs", "objects", "problems", "digest", "done", "database", "warning")
     TID_FIELD_NUMBER: _ClassVar[int]
     PACKED_FIELD_NUMBER: _ClassVar[int]
     RECORDS_FIELD_NUMBER: _ClassVar[int]
@@ -668,6 +670,7 @@ class VerifyReport(_message.Message):
     DIGEST_FIELD_NUMBER: _ClassVar[int]
     DONE_FIELD_NUMBER: _ClassVar[int]
     DATABASE_FIELD_NUMBER: _ClassVar[int]
+    WARNING_FIELD_NUMBER: _ClassVar[int]
     tid: bytes
     packed: bytes
     records: int
@@ -678,7 +681,8 @@ class VerifyReport(_message.Message):
     digest: bytes
     done: bool
     database: str
-    def __init__(self, tid: _Optional[bytes] = ..., packed: _Optional[bytes] = ..., records: _Optional[int] = ..., bytes: _Optional[int] = ..., blobs: _Optional[int] = ..., objects: _Optional[int] = ..., problems: _Optional[_Iterable[str]] = ..., digest: _Optional[bytes] = ..., done: _Optional[bool] = ..., database: _Optional[str] = ...) -> None: ...
+    warning: str
+    def __init__(self, tid: _Optional[bytes] = ..., packed: _Optional[bytes] = ..., records: _Optional[int] = ..., bytes: _Optional[int] = ..., blobs: _Optional[int] = ..., objects: _Optional[int] = ..., problems: _Optional[_Iterable[str]] = ..., digest: _Optional[bytes] = ..., done: _Optional[bool] = ..., database: _Optional[str] = ..., warning: _Optional[str] = ...) -> None: ...
 
 class Transfer(_message.Message):
     __slots__ = ("bytes", "total_bytes")

@@ -91,14 +91,24 @@ class Starts(_message.Message):
     def __init__(self, history: _Optional[int] = ..., number: _Optional[int] = ..., marks: _Optional[_Iterable[int]] = ..., inode: _Optional[int] = ..., times: _Optional[_Iterable[float]] = ..., stopped: _Optional[bool] = ..., planned: _Optional[_Iterable[float]] = ...) -> None: ...
 
 class PeerStatusNote(_message.Message):
-    __slots__ = ("disk_full", "applied_index", "zone_note")
+    __slots__ = ("disk_full", "applied_index", "zone_note", "integrity")
     DISK_FULL_FIELD_NUMBER: _ClassVar[int]
     APPLIED_INDEX_FIELD_NUMBER: _ClassVar[int]
     ZONE_NOTE_FIELD_NUMBER: _ClassVar[int]
+    INTEGRITY_FIELD_NUMBER: _ClassVar[int]
     disk_full: bool
     applied_index: int
     zone_note: ZoneNote
-    def __init__(self, disk_full: _Optional[bool] = ..., applied_index: _Optional[int] = ..., zone_note: _Optional[_Union[ZoneNote, _Mapping]] = ...) -> None: ...
+    integrity: IntegrityNote
+    def __init__(self, disk_full: _Optional[bool] = ..., applied_index: _Optional[int] = ..., zone_note: _Optional[_Union[ZoneNote, _Mapping]] = ..., integrity: _Optional[_Union[IntegrityNote, _Mapping]] = ...) -> None: ...
+
+class IntegrityNote(_message.Message):
+    __slots__ = ("is_corrupt", "needed_voters")
+    IS_CORRUPT_FIELD_NUMBER: _ClassVar[int]
+    NEEDED_VOTERS_FIELD_NUMBER: _ClassVar[int]
+    is_corrupt: bool
+    needed_voters: _containers.RepeatedScalarFieldContainer[int]
+    def __init__(self, is_corrupt: _Optional[bool] = ..., needed_voters: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class ZoneNote(_message.Message):
     __slots__ = ("zone", "leader_zone", "disk_wait_seconds", "connected", "pauses")
@@ -221,14 +231,20 @@ class LogEntry(_message.Message):
     def __init__(self, kind: _Optional[_Union[LogEntry.Kind, str]] = ..., term: _Optional[int] = ..., index: _Optional[int] = ..., data: _Optional[bytes] = ...) -> None: ...
 
 class SnapshotRequest(_message.Message):
-    __slots__ = ("hello", "snapshot_id", "have")
+    __slots__ = ("hello", "snapshot_id", "have", "is_checked", "accepts_corrupt", "min_index")
     HELLO_FIELD_NUMBER: _ClassVar[int]
     SNAPSHOT_ID_FIELD_NUMBER: _ClassVar[int]
     HAVE_FIELD_NUMBER: _ClassVar[int]
+    IS_CHECKED_FIELD_NUMBER: _ClassVar[int]
+    ACCEPTS_CORRUPT_FIELD_NUMBER: _ClassVar[int]
+    MIN_INDEX_FIELD_NUMBER: _ClassVar[int]
     hello: PeerHello
     snapshot_id: str
     have: _containers.RepeatedCompositeFieldContainer[SnapshotPosition]
-    def __init__(self, hello: _Optional[_Union[PeerHello, _Mapping]] = ..., snapshot_id: _Optional[str] = ..., have: _Optional[_Iterable[_Union[SnapshotPosition, _Mapping]]] = ...) -> None: ...
+    is_checked: bool
+    accepts_corrupt: bool
+    min_index: int
+    def __init__(self, hello: _Optional[_Union[PeerHello, _Mapping]] = ..., snapshot_id: _Optional[str] = ..., have: _Optional[_Iterable[_Union[SnapshotPosition, _Mapping]]] = ..., is_checked: _Optional[bool] = ..., accepts_corrupt: _Optional[bool] = ..., min_index: _Optional[int] = ...) -> None: ...
 
 class SnapshotPosition(_message.Message):
     __slots__ = ("file", "bytes")

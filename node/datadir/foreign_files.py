@@ -6,6 +6,7 @@ import re
 from collections.abc import Iterator
 from pathlib import Path
 
+from raftstorage.node.datadir.integrity_record import INTEGRITY_NAME
 from raftstorage.node.snapshots.install import GENERATED_NAME
 from raftstorage.node.snapshots.sender import SNAPSHOT_NAME
 from raftstorage.node.snapshots.staging import STAGED_NAME
@@ -18,7 +19,9 @@ TEST_RESTORE_PREFIX = "raftstorage-trial-"
 
 #: The names that a node generates once it has written `node.json`, by subdirectory. It deletes no other names.
 _GENERATED_NAMES = {
-    "": re.compile(rf"spare|(starts|commit-hint|newest-segment)(\.tmp)?|{GENERATED_NAME.pattern}"),
+    "": re.compile(
+        rf"spare|(starts|commit-hint|newest-segment)(\.tmp)?|{GENERATED_NAME.pattern}|{INTEGRITY_NAME.pattern}"
+    ),
     "snapshots": SNAPSHOT_NAME,
     "incoming": STAGED_NAME,
     "warm": WARM_LIST_NAME,

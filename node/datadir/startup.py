@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from raftstorage.node.datadir.commit_hint import CommitHint
 from raftstorage.node.datadir.disk_space import disk_usage, release_ballast
 from raftstorage.node.datadir.identity import NodeDirectory, NodeIdentity
+from raftstorage.node.datadir.integrity_record import read_record
 from raftstorage.node.datadir.log_check import (
     PAGE_BYTES,
     FlushedState,
@@ -91,8 +92,9 @@ def open_durable_state(
         )
         close.callback(wal.close)
         loss = check_log(wal, flushed, installed, identity, record, accepts_loss=accepts_loss)
+        is_marked = bool(read_record(directory.path).finding)  # a compaction must not read a corrupt table
         # RocksDB does not sync the parent of its directory. The log's sync of the same parent makes it durable.
-        databases = Databases(open_store(database, cache_bytes))
+        databases = Databases(open_store(database, cache_bytes, compacts=not is_marked))
         close.callback(databases.close)
         hint = CommitHint(directory.base_path, wal)
         if not loss:

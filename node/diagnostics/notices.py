@@ -4,18 +4,37 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from raftstorage.proto.util.text import format_size
+from raftstorage.proto.util.text import format_count, format_duration, format_size
 
 from .installation import Adviser
+from .problems import CORRUPTION_PAGE
 from .status import NodeStatus, find_leader_reply, list_replies, list_voters
 from .upkeep import list_upkeep_notices
 
 #: A disk is low on space below this multiple of its reserve. Packs and the alert use the same limit.
 LOW_SPACE_RESERVES = 2
+#: How long a finished repair of corrupt data remains a notice.
+REPAIR_NOTICE_SECONDS = 7 * 86400
 
 
 def list_notices(statuses: Sequence[NodeStatus]) -> list[str]:
-    return [*_describe_low_disks(statuses), *_describe_two_voters(statuses), *list_upkeep_notices(statuses)]
+    return [
+        *_describe_low_disks(statuses),
+        *_describe_two_voters(statuses),
+        *_describe_repairs(statuses),
+        *list_upkeep_notices(statuses),
+    ]
+
+
+def _describe_repairs(statuses: Sequence[NodeStatus]) -> Iterator[str]:
+    for reply in list_replies(statuses):
+        repairs = reply.integrity.repairs
+        if repairs and (age := max(0.0, reply.clock - repairs[-1])) < REPAIR_NOTICE_SECONDS:
+            yield (
+                f"node {reply.node_id} repaired corrupt data {format_duration(age)} ago "
+                f"({format_count(len(repairs), 'repair')} in 30 days). Check its kernel log, because its disk "
+                f"may be failing ({CORRUPTION_PAGE})"
+            )
 
 
 def _describe_low_disks(statuses: Sequence[NodeStatus]) -> Iterator[str]:

@@ -1,5 +1,6 @@
 """The format of the problems that a node reports about itself, in `StatusReply.problems` and in its log."""
 
+CORRUPTION_PAGE = "docs/operations/corruption.md"
 _ADVICE_SEPARATOR = ". To fix this, "
 
 

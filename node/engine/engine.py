@@ -31,7 +31,7 @@ from raftstorage.node.engine.schema import MEMBERSHIP_KEY, seal, unseal
 from raftstorage.node.engine.sites.sites import Sites
 from raftstorage.node.engine.state import EngineState
 from raftstorage.node.engine.store.kv import Change
-from raftstorage.node.engine.types import ApplyResult, Pack
+from raftstorage.node.engine.types import ApplyResult, EngineError, Pack, is_environment_error
 from raftstorage.node.engine.verify import DatabaseScan, StateDigest
 from raftstorage.node.raft.types import Entry, EntryKind
 from raftstorage.proto import EPOCHS_LEVEL
@@ -314,6 +314,13 @@ class Engine:
         if `tid` is older than the latest pack.
         """
         return DatabaseScan(self.state, self.reader, self.chunk_store, self.tier, tid, references)
+
+    def report_failed_read(self, error: EngineError) -> None:
+        """Report a failure that has changed no state. Raises `error` if the node cannot continue after it."""
+        if self.state.shared.on_corruption is None:
+            raise error
+        if not is_environment_error(error):
+            self.state.shared.on_corruption(error)
 
     def approximate_objects(self) -> int:
         """Return the approximate number of objects."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import NamedTuple, NoReturn, cast
 
 from raftstorage.node.engine.gaps import GAPS_KEY, Gaps
@@ -58,6 +59,9 @@ class SharedState:
     leader_id: bytes
     #: The cluster's state of the blob tier. Maintained by the default database's `Tier`, and never modified.
     tier: pb.TierState
+
+    #: Receives the corrupt data that a read or a verification has found. None makes a corrupt read fatal.
+    on_corruption: Callable[[object], None] | None = None
 
     def __init__(self, store: KeyValueStore) -> None:
         self.store = store

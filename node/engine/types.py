@@ -6,6 +6,8 @@ settings or hash order. An `oid`, `tid` or `serial` is 8 bytes long; see `storag
 
 from __future__ import annotations
 
+import errno
+import os
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol
@@ -63,6 +65,18 @@ class DatabaseDropped(OperationInterrupted):
 
 class EngineWriteError(EngineError):
     """The state could not be written. The data on disk is out of date but intact."""
+
+
+#: Errors from exhausted resources and missing permissions. RocksDB reports them only as text.
+_ENVIRONMENT_ERRORS = tuple(
+    os.strerror(getattr(errno, name))
+    for name in ("ENOSPC", "EDQUOT", "EMFILE", "ENFILE", "EMLINK", "ENOMEM", "EAGAIN", "EROFS", "EACCES", "EPERM")
+)
+
+
+def is_environment_error(error: BaseException | str) -> bool:
+    """Return whether a failed access says nothing about the data, because the system did not attempt it."""
+    return any(text in str(error) for text in _ENVIRONMENT_ERRORS)
 
 
 class Revision(NamedTuple):

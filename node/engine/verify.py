@@ -307,6 +307,7 @@ class DatabaseScan:
         self.problems: list[str] = []
         self.problem_count = 0  # Total number of problems, including unreported problems.
         self.digest = b""
+        self.corruption = ""  # The first of the problems that concern unreadable data.
         self._reported: set[str] = set()  # Prevents duplicate reports for data that is read twice.
         self._state = state
         self._reader = reader
@@ -319,7 +320,6 @@ class DatabaseScan:
         self._records_after_pack = 0
         self._existing_oids: dict[int, int] = {}  # Bitmap of the oids known to exist, by page.
         self._unreadable = 0
-        self._is_corrupt = False
         self._has_read_all_records = True  # False once a corrupt block has made the scan skip records.
         self._work = self._run()
 
@@ -347,10 +347,10 @@ class DatabaseScan:
                 f"cannot check the references of {self._unreadable} current records: they are not ZODB "
                 "pickles (a client may be encrypting them)"
             )
-        self.digest = self._hash.digest() if not self._is_corrupt else b""
+        self.digest = self._hash.digest() if not self.corruption else b""
 
     def _report_corruption(self, text: str) -> None:
-        self._is_corrupt = True
+        self.corruption = self.corruption or text
         self._report_problem(text)
 
     def _report_problem(self, text: str) -> None:
@@ -575,7 +575,7 @@ class DatabaseScan:
         if named != self._records_after_pack:
             found = self.problem_count
             yield from self._find_missing_records()
-            if self.problem_count == found and not self._is_corrupt:
+            if self.problem_count == found and not self.corruption:
                 self._report_problem(
                     f"transactions list {named} records, but {self._records_after_pack} are stored"
                 )

@@ -220,6 +220,8 @@ class NodeMetrics:
         self.disk_full = gauge(
             "disk_full", "1 if free disk space is so low that this node, as leader, would reject new writes"
         )
+        self.corrupt = gauge("corrupt", "1 from a finding of corrupt data until a check proves this node intact")
+        self.recent_repairs = gauge("recent_repairs", "How often this node has repaired corrupt data in 30 days")
         self.awaits_restore = gauge(
             "awaits_restore", "1 while this node refuses applications until the initial restore is complete"
         )

@@ -7,7 +7,6 @@ import logging
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing, suppress
 from functools import partial
-from pathlib import Path
 from typing import Any
 
 import grpc
@@ -17,12 +16,12 @@ from raftstorage.node.peers.liveness import KEEPALIVE_SECONDS, LivenessMonitor, 
 from raftstorage.node.rpc.tls import SECURITY
 from raftstorage.node.snapshots.sender import (
     BadRequest,
-    SnapshotCorrupt,
     SnapshotStore,
     TooManyReceivers,
+    receiver_name,
     stream_snapshot,
 )
-from raftstorage.node.snapshots.types import MAX_CHUNK_BYTES, SnapshotError, SourceFailed
+from raftstorage.node.snapshots.types import MAX_CHUNK_BYTES, SnapshotCorrupt, SnapshotError, SourceFailed
 from raftstorage.proto import raft_pb2 as pb
 from raftstorage.proto.transport.calls import EOF
 from raftstorage.proto.transport.channels import open_channel
@@ -48,26 +47,15 @@ _NON_RETRYABLE_CODES = frozenset(
         grpc.StatusCode.UNIMPLEMENTED,
         grpc.StatusCode.PERMISSION_DENIED,
         grpc.StatusCode.UNAUTHENTICATED,
-        grpc.StatusCode.DATA_LOSS,
     }
 )
 
 
-def receiver_name(node_id: int) -> str:
-    """Return the name under which a SnapshotStore tracks a receiving member."""
-    return f"node {node_id}"
-
-
 class SnapshotService:
-    """Implements the `Peers.Snapshot` RPC.
+    """Implements the `Peers.Snapshot` RPC."""
 
-    `on_corrupt` is called with the snapshot's directory if a file fails its checksum. The file is a hard link to a
-    database file, so the database is corrupt too.
-    """
-
-    def __init__(self, store: SnapshotStore, on_corrupt: Callable[[Path], None] = lambda folder: None) -> None:
+    def __init__(self, store: SnapshotStore) -> None:
         self._store = store
-        self._on_corrupt = on_corrupt
         self._handlers: dict[int, asyncio.Task[Any] | None] = {}  # by the receiver's node id
 
     async def serve(self, peer: PeerInfo, request: pb.SnapshotRequest, context: Any) -> None:
@@ -79,13 +67,11 @@ class SnapshotService:
         handler = self._handlers[peer.node_id] = asyncio.current_task()
         keepalives = asyncio.create_task(_send_keepalives(context)) if peer.keepalive_seconds else None
         try:
-            async with aclosing(
-                stream_snapshot(self._store, receiver_name(peer.node_id), request, self._on_corrupt)
-            ) as chunks:
+            async with aclosing(stream_snapshot(self._store, receiver_name(peer.node_id), request)) as chunks:
                 async for chunk in chunks:
                     await context.write(chunk)
         except (SnapshotError, OSError) as error:
-            if not isinstance(error, TooManyReceivers | BadRequest):
+            if not isinstance(error, TooManyReceivers | BadRequest | SnapshotCorrupt):
                 self._store.observer.snapshot_failed("serve")
                 log.error("sending a snapshot to node %d failed: %s", peer.node_id, error)
             code = next(code for kind, code in _CODES if isinstance(error, kind))
@@ -120,7 +106,7 @@ class GrpcSnapshotSource:
         self._keepalive_seconds = keepalive_seconds
 
     async def open(self, request: pb.SnapshotRequest) -> AsyncGenerator[pb.SnapshotChunk, None]:
-        """Yield the chunks of the requested snapshot. Raises SourceFailed if the call fails."""
+        """Yield the chunks of the requested snapshot. Raises like `SnapshotSource.open`."""
         request_with_hello = pb.SnapshotRequest()
         request_with_hello.CopyFrom(request)
         request_with_hello.hello.CopyFrom(self._hello())
@@ -139,6 +125,8 @@ class GrpcSnapshotSource:
         except asyncio.InvalidStateError as error:
             raise SourceFailed(f"{self._address}: {error}") from error
         except grpc.aio.AioRpcError as error:
+            if error.code() is grpc.StatusCode.DATA_LOSS:
+                raise SnapshotCorrupt(str(error.details())) from error
             message = f"{self._address}: {error.code().name}: {error.details()}"
             raise SourceFailed(message, final=error.code() in _NON_RETRYABLE_CODES) from error
 

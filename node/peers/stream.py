@@ -147,7 +147,8 @@ def decode(wire: pb.RaftMessage, *, from_node: int, to_node: int) -> Message | N
 def _decode_status(wire: pb.PeerStatusNote) -> PeerStatus:
     # The note is copied, because a reference to it would keep the whole batch in memory.
     note = copy.deepcopy(wire.zone_note) if wire.HasField("zone_note") else None
-    return PeerStatus(wire.disk_full, wire.applied_index, note)
+    needed = tuple(wire.integrity.needed_voters) if wire.HasField("integrity") else None
+    return PeerStatus(wire.disk_full, wire.applied_index, note, wire.integrity.is_corrupt, needed)
 
 
 class Outbox:
@@ -413,3 +414,6 @@ class Link:
             batch.status.applied_index = note.applied_index
             if note.zone_note is not None:
                 batch.status.zone_note.CopyFrom(note.zone_note)
+            if note.needed_voters is not None:
+                batch.status.integrity.is_corrupt = note.is_corrupt
+                batch.status.integrity.needed_voters.extend(note.needed_voters)

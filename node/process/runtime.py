@@ -84,8 +84,11 @@ def abort_process(error: BaseException) -> NoReturn:
     writer.join(FLUSH_TIMEOUT_SECONDS)
     if isinstance(error, DirectoryError):
         os._exit(EXIT_DIRECTORY)
-    damaged = isinstance(error, WalCorrupt | EngineError) and not isinstance(error, EngineWriteError)
-    os._exit(EXIT_CORRUPT if damaged else EXIT_FATAL)
+    os._exit(EXIT_CORRUPT if is_corruption(error) else EXIT_FATAL)
+
+
+def is_corruption(error: BaseException) -> bool:
+    return isinstance(error, WalCorrupt | EngineError) and not isinstance(error, EngineWriteError)
 
 
 def connection_limit() -> int:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Awaitable, Callable
+from contextlib import AbstractAsyncContextManager, nullcontext
+from dataclasses import dataclass, field
 from functools import partial
 
 from raftstorage.node.engine.types import OperationInterrupted
@@ -20,12 +22,25 @@ WRITABLE_POLL_SECONDS = 0.05
 InThread = Callable[[Callable[[], int | None]], Awaitable[int | None]]
 
 
-async def reclaim_forever(driver: Driver, in_thread: InThread = asyncio.to_thread) -> None:
+@dataclass(frozen=True, slots=True)
+class ReclaimGate:
+    """Each step of a reclamation holds `lock`. No step starts while `is_closed()`, as on a corrupt node."""
+
+    lock: AbstractAsyncContextManager[object] = field(default_factory=nullcontext)
+    is_closed: Callable[[], bool] = lambda: False
+
+
+OPEN_GATE = ReclaimGate()
+
+
+async def reclaim_forever(
+    driver: Driver, in_thread: InThread = asyncio.to_thread, gate: ReclaimGate = OPEN_GATE
+) -> None:
     """Reclaim disk space whenever it is worthwhile, until cancelled. A failed write terminates the process."""
     while True:
         await asyncio.sleep(CHECK_INTERVAL_SECONDS)
         if driver.databases.reclaimer.has_reclaimable_space and (
-            missing_bytes := await reclaim(driver, in_thread)
+            missing_bytes := await reclaim(driver, in_thread, gate)
         ):
             log.warning(
                 "not enough free disk space to compact the database: %d more bytes are needed", missing_bytes
@@ -33,10 +48,10 @@ async def reclaim_forever(driver: Driver, in_thread: InThread = asyncio.to_threa
             await asyncio.sleep(DISK_FULL_RETRY_SECONDS)
 
 
-async def reclaim(driver: Driver, in_thread: InThread = asyncio.to_thread) -> int:
+async def reclaim(driver: Driver, in_thread: InThread = asyncio.to_thread, gate: ReclaimGate = OPEN_GATE) -> int:
     """Run one round of compaction, and return how many more bytes of free disk space it would have needed.
 
-    Returns 0 if all worthwhile compaction is done, or if the database was replaced meanwhile.
+    Returns 0 if all worthwhile compaction is done, or if the gate was closed or the database replaced meanwhile.
     """
     reclaimer, linked_files = driver.databases.reclaimer, driver.databases.linked_files
     loop = asyncio.get_running_loop()
@@ -44,15 +59,21 @@ async def reclaim(driver: Driver, in_thread: InThread = asyncio.to_thread) -> in
     steps = reclaimer.reclaim_space(deletions)
     missing_bytes = 0
     try:
-        begin = loop.time()
-        while (step_missing_bytes := await in_thread(partial(next, steps, None))) is not None:
+        while True:
+            async with gate.lock:
+                if gate.is_closed():
+                    return 0
+                begin = loop.time()
+                if (step_missing_bytes := await in_thread(partial(next, steps, None))) is None:
+                    break
             missing_bytes = max(missing_bytes, step_missing_bytes)
             while linked_files.has_pending_copies:
                 await _wait_until_writable(driver)
+                if gate.is_closed():
+                    return 0
                 linked_files.copy_pending_chunks()
                 await asyncio.sleep(0)
             await asyncio.sleep(loop.time() - begin)  # leave the disk to other work for as long as this step took
-            begin = loop.time()
     except OperationInterrupted:
         return 0
     await _wait_until_writable(driver)

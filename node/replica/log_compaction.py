@@ -86,12 +86,17 @@ class LogCompactor:
             await driver.flush()
         index = min(target, driver.databases.durable_index)
         if index >= wal.first_index():
-            await driver.in_writer(lambda: wal.write_base(index))
-            if index >= wal.first_index():  # a snapshot may have advanced the first index meanwhile
-                wal.compact(index)
-            await delete_unneeded_segments(driver, wal)
-            log.info("compacted the log", extra={"first_index": wal.first_index()})
+            await compact_log(driver, wal, index)
         return wal.first_index()
+
+
+async def compact_log(driver: Driver, wal: Wal, index: int) -> None:
+    """Drop the entries up to `index`, which the database must have on disk."""
+    await driver.in_writer(lambda: wal.write_base(index))
+    if index >= wal.base[0]:  # a snapshot may have advanced the base meanwhile
+        wal.compact(index)
+    await delete_unneeded_segments(driver, wal)
+    log.info("compacted the log", extra={"first_index": wal.first_index()})
 
 
 async def delete_unneeded_segments(driver: Driver, wal: Wal) -> None:

@@ -9,15 +9,16 @@ from __future__ import annotations
 import asyncio
 import logging
 import time
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
-from raftstorage.node.diagnostics.problems import format_problem
+from raftstorage.node.diagnostics.problems import CORRUPTION_PAGE, format_problem
 from raftstorage.node.engine.databases import Databases
-from raftstorage.node.engine.store.kv import KeyValueStore
+from raftstorage.node.engine.store.kv import KeyValueStore, close_discarded_store
 from raftstorage.node.engine.store.rocksdb import RocksStore
 from raftstorage.node.engine.types import Checkpoint, EngineError, EngineWriteError
 from raftstorage.node.process.stalls import timed_work
@@ -32,7 +33,7 @@ from raftstorage.node.snapshots.install import (
     remove_stale_databases,
     switch_database,
 )
-from raftstorage.node.snapshots.receiver import FetchedSnapshot, SnapshotFetcher
+from raftstorage.node.snapshots.receiver import FetchedSnapshot, Requirements, SnapshotFetcher
 from raftstorage.node.snapshots.types import SnapshotError, SnapshotObserver, SnapshotSource, SnapshotTooLarge
 from raftstorage.node.wal import Wal
 
@@ -45,6 +46,11 @@ Done = TypeVar("Done")
 BACKOFF_SECONDS = 1.0, 60.0
 FREE_SPACE_ADVICE = "free up space on its disk"
 SEE_LOGS_ADVICE = "see the logs of both nodes"
+CORRUPTION_ADVICE = f"start or reconnect an intact node, and do not replace this node ({CORRUPTION_PAGE})"
+
+
+class SnapshotPostponed(SnapshotError):
+    """Only a corrupt snapshot is available. Commits may come to need it at any time, so there is no backoff."""
 
 
 class SnapshotInstaller:
@@ -56,6 +62,10 @@ class SnapshotInstaller:
     `source(node_id, address)` returns the source to fetch from. `open_store(directory)` opens a fetched snapshot
     or raises EngineError. `clock` returns monotonic seconds. Use this class from the event loop; disk I/O runs in
     the fetcher's worker thread.
+
+    Attributes:
+        choose: Returns the snapshot to install for a leader's offer. By default, that is the leader's snapshot.
+        lock: Held from a fetch to the end of its installation, also by a repair.
     """
 
     def __init__(
@@ -72,9 +82,9 @@ class SnapshotInstaller:
         self._driver = driver
         self._clock = clock
         self._open_store = open_store
-        self._directory = directory
+        self.directory = directory
         self._wal = wal
-        self._fetcher = fetcher
+        self.fetcher = fetcher
         self._source = source
         self._observer = observer
         self._task: asyncio.Task[None] | None = None
@@ -83,6 +93,9 @@ class SnapshotInstaller:
         self._backoff = 0.0
         self._retry_at = 0.0  # a value of `clock`
         self._problem = ""
+        self.choose: Callable[[FetchSnapshot], Awaitable[FetchedSnapshot]]
+        self.choose = lambda offer: self.fetch(offer.from_node, Requirements())
+        self.lock = asyncio.Lock()
         driver.on_fetch.append(self._on_fetch_requested)
 
     async def stop(self) -> None:
@@ -93,22 +106,38 @@ class SnapshotInstaller:
 
     def problem(self) -> str:
         """Return a message for operators if this node needs a snapshot and cannot get it, otherwise ""."""
-        if self._needed is None or self._driver.applied_index >= self._needed.index:
-            return ""  # no snapshot is needed, or the node has caught up by other means
-        return self._problem
+        return self._problem if self.is_snapshot_needed else ""
+
+    @property
+    def is_snapshot_needed(self) -> bool:
+        """Whether a leader has offered a snapshot, and the node has not caught up by any means since."""
+        return self._needed is not None and self._driver.applied_index < self._needed.index
+
+    async def fetch(self, node_id: int, wanted: Requirements) -> FetchedSnapshot:
+        """Fetch a peer's snapshot without checking its data. Raises like `SnapshotFetcher.fetch`."""
+        member = self._driver.membership.member(node_id)
+        return await self.fetcher.fetch(self._source(node_id, "" if member is None else member.address), wanted)
+
+    async def discard(self, fetched: FetchedSnapshot) -> None:
+        await self._in_worker(remove_database, fetched.path, self.fetcher.files)
+
+    async def discard_partial_snapshot(self) -> None:
+        """Free the space of an abandoned fetch, unless the node still needs a snapshot."""
+        if not (self.lock.locked() or self.is_snapshot_needed):
+            async with self.lock:
+                with suppress(OSError):
+                    await self.fetcher.discard()
 
     def _on_fetch_requested(self, fetch: FetchSnapshot) -> None:
         self._needed = fetch
-        if self._task is not None:
+        if self._task is not None or self.lock.locked():
             return
         if fetch.from_node == self._failed_from:
             if self._clock() < self._retry_at:
                 return
         else:
             self._backoff = 0.0
-        member = self._driver.membership.member(fetch.from_node)
-        address = member.address if member is not None else ""
-        self._task = asyncio.create_task(self._fetch(fetch.from_node, address), name="raftstorage-snapshot")
+        self._task = asyncio.create_task(self._fetch_in_turn(fetch), name="raftstorage-snapshot")
         self._task.add_done_callback(self._on_task_done)
 
     def _on_task_done(self, task: asyncio.Task[None]) -> None:
@@ -116,9 +145,18 @@ class SnapshotInstaller:
         if not task.cancelled() and (error := task.exception()) is not None:
             self._driver.fail(error)
 
-    async def _fetch(self, node_id: int, address: str) -> None:
+    async def _fetch_in_turn(self, offer: FetchSnapshot) -> None:
+        async with self.lock:
+            await self._fetch(offer)
+
+    async def _fetch(self, offer: FetchSnapshot) -> None:
+        node_id = offer.from_node
         try:
-            fetched = await self._fetcher.fetch(self._source(node_id, address))
+            fetched = await self.choose(offer)
+        except SnapshotPostponed as error:
+            self._backoff = 0.0
+            self._record_failure(node_id, error, CORRUPTION_ADVICE)
+            return
         except SnapshotError as error:  # the fetcher has already reported the failure to its observer
             full = isinstance(error, SnapshotTooLarge)
             self._record_failure(node_id, error, FREE_SPACE_ADVICE if full else SEE_LOGS_ADVICE)
@@ -136,10 +174,12 @@ class SnapshotInstaller:
         self._failed_from = node_id
         self._backoff = min(maximum, 2 * self._backoff or initial)
         self._retry_at = self._clock() + self._backoff
-        self._problem = format_problem(
-            f"it needs a snapshot but cannot get one from node {node_id} ({error})", advice
-        )
-        log.warning("could not get a snapshot from node %d, retrying in %g s: %s", node_id, self._backoff, error)
+        problem = format_problem(f"it needs a snapshot but cannot get one from node {node_id} ({error})", advice)
+        if problem != self._problem or self._backoff > initial:
+            log.warning(
+                "could not get a snapshot from node %d, retrying in %g s: %s", node_id, self._backoff, error
+            )
+        self._problem = problem
 
     async def _install(self, fetched: FetchedSnapshot) -> Exception | None:
         """Install a fetched snapshot, and return the error if its files are not valid.
@@ -149,22 +189,22 @@ class SnapshotInstaller:
         begin = self._clock()
         try:
             membership = Membership.decode(fetched.membership)
-            store = await self._in_worker(self._open, fetched)
+            store = await self._in_worker(self.open, fetched)
         except (ValueError, EngineError) as error:
-            await self._in_worker(remove_database, fetched.path, self._fetcher.files)
+            await self.discard(fetched)
             return error
         old = await self._driver.install_snapshot(store, SnapshotBase(fetched.index, fetched.term, membership))
-        await self._in_worker((old or store).close)
+        await self._in_worker(close_discarded_store, old or store)
         if old is None:
-            await self._in_worker(remove_database, fetched.path, self._fetcher.files)
+            await self.discard(fetched)
             return None
         self._observer.snapshot_done("installed", self._clock() - begin)
         self._wal.compact(fetched.index)
         await clean_log(self._driver, self._wal)
-        await self._in_worker(remove_stale_databases, self._directory, self._fetcher.files)
+        await self._in_worker(remove_stale_databases, self.directory, self.fetcher.files)
         return None
 
-    def _open(self, fetched: FetchedSnapshot) -> KeyValueStore:
+    def open(self, fetched: FetchedSnapshot) -> KeyValueStore:
         """Open the snapshot's store. Raises EngineError if it is not at the expected index and term."""
         store = self._open_store(fetched.path)
         state = Databases(store)
@@ -177,7 +217,7 @@ class SnapshotInstaller:
         return store
 
     async def _in_worker(self, function: Callable[..., Done], *arguments: object) -> Done:
-        return await self._fetcher.worker.run(partial(function, *arguments))
+        return await self.fetcher.worker.run(partial(function, *arguments))
 
 
 def snapshot_activator(
@@ -202,12 +242,16 @@ async def checkpoint(driver: Driver, initial_membership: Membership, directory: 
     `initial_membership` is used if no log entry has changed the membership. Raises EngineError or OSError on
     failure.
     """
-    # Flush in a thread first, so that the event loop only has to create hard links, which is fast.
-    await driver.flush()
-    with driver.pause_applying():
-        await driver.flush()  # flush what was applied during the first flush
-        with timed_work("creating a Raft snapshot"):
-            made = driver.databases.checkpoint(directory)
+    made = await copy_after_flush(driver, partial(driver.databases.checkpoint, directory))
     if made.finish is not None:
         await driver.in_thread(made.finish)
     return replace(made, membership=made.membership or initial_membership.encode())
+
+
+async def copy_after_flush(driver: Driver, copy: Callable[[], Done]) -> Done:
+    """Call `copy` when the database has no unflushed entries, so that it only has to create hard links."""
+    await driver.flush()
+    with driver.pause_applying():
+        await driver.flush()  # flush what was applied during the first flush
+        with timed_work("creating a checkpoint"):
+            return copy()

@@ -5,7 +5,8 @@ The first reason that applies decides:
 1. A full disk. The leader rejects writes, so any voter with space is better.
 2. A slow disk. A leader responds to a commit only after its own sync, so its disk delays every commit even if the
    followers form a fast majority.
-3. The zone. A leader outside its preferred zone hands over to a healthy voter in that zone.
+3. Corrupt data. A leader cannot repair itself, so it hands over to a healthy voter that reports no corruption.
+4. The zone. A leader outside its preferred zone hands over to a healthy voter in that zone.
 
 A transfer for the zone must not start a cycle. Its target prefers the same zone, and so stays the leader. The
 target has no disk for which it would hand over again. Whatever else takes leadership out of the zone, `ZonePauses`
@@ -41,6 +42,9 @@ SLOW_PAUSE_SECONDS = 600.0
 #: A voter is not chosen for its zone if its writes take MIN_SLOW_SECONDS, and this many times as long as the
 #: leader's. The factor is below SLOW_FACTOR, so that a borderline disk does not get leadership and return it.
 ZONE_SLOW_FACTOR = 2
+#: The first and the longest pause between two transfers for corrupt data. The pause doubles while the data stays
+#: corrupt, because the target may fail to take over, or hand leadership back for its own disk.
+CORRUPT_PAUSE_SECONDS = 2.0, 600.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,6 +72,7 @@ class Reason(enum.Enum):
 
     FULL_DISK = "this node's disk is nearly full"
     SLOW_DISK = "this node's disk is much slower"
+    CORRUPTION = "this node's data is corrupt"
     ZONE = "that node is in the zone that --leader-zone names"
 
 
@@ -88,6 +93,7 @@ class Voter:
             is catching up acknowledges quickly, but a transfer to it would block commits and time out.
         is_responsive: Whether the voter was connected and responded throughout the interval.
         has_applied: Like `is_current`, but for applying. A new leader accepts no commits until it has caught up.
+        is_corrupt: Whether the voter reports corrupt data, even if no check has confirmed it.
     """
 
     match_index: int = 0
@@ -96,6 +102,7 @@ class Voter:
     is_current: bool = True
     is_responsive: bool = True
     has_applied: bool = True
+    is_corrupt: bool = False
 
 
 @dataclass(frozen=True, slots=True)
@@ -114,6 +121,7 @@ class Interval:
         is_busy: Whether a pack, a membership change or another transfer is in progress.
         zone_notes: The latest note of each other voter that has sent one, even if it is disconnected now.
         disk_wait: The leader's own `ZoneNote.disk_wait_seconds`.
+        is_corrupt: Whether a check has confirmed that the leader's database is corrupt.
     """
 
     voters: Mapping[int, Voter]
@@ -125,6 +133,7 @@ class Interval:
     is_busy: bool = False
     zone_notes: Mapping[int, ZoneNote] = field(default_factory=dict)
     disk_wait: float = 0.0
+    is_corrupt: bool = False
 
 
 class TransferPolicy:
@@ -136,7 +145,8 @@ class TransferPolicy:
         self._zones = zones
         self._slow_intervals = 0
         self._healthy_intervals: dict[int, int] = {}  # by voter
-        self._last_full_transfer = self._last_slow_transfer = -inf
+        self._last_full_transfer = self._last_slow_transfer = self._last_corrupt_transfer = -inf
+        self._corrupt_pause = 0.0
 
     def reset(self) -> None:
         """Forget the intervals, because the node's role has changed."""
@@ -156,6 +166,8 @@ class TransferPolicy:
         if target:
             self.record_resignation(term, now)
             return Transfer(target, reason)
+        if target := self._choose_for_corruption(seen, now):
+            return Transfer(target, Reason.CORRUPTION)
         if seen.is_disk_full or not self._zones.is_outside:
             return None
         self._healthy_intervals = {
@@ -207,6 +219,27 @@ class TransferPolicy:
         self._last_full_transfer = now
         return max(candidates, key=lambda node: (seen.voters[node].match_index, -node))
 
+    def _choose_for_corruption(self, seen: Interval, now: float) -> int:
+        """Prefer voters that have not resigned lately, and then voters that would not hand over for their zone."""
+        if not seen.is_corrupt:
+            self._corrupt_pause = 0.0
+            return 0
+        healthy = [node for node in seen.voters if _is_healthy(node, seen)]
+        if not healthy or now - self._last_corrupt_transfer < self._corrupt_pause:
+            return 0
+        first, longest = CORRUPT_PAUSE_SECONDS
+        self._last_corrupt_transfer, self._corrupt_pause = now, min(longest, 2 * self._corrupt_pause or first)
+
+        def rank(node: int) -> tuple[float, bool, int]:
+            note = seen.zone_notes[node]
+            return (
+                self.pauses.remaining_seconds(node, now),
+                ZoneSettings(note.zone, note.leader_zone).is_outside,
+                node,
+            )
+
+        return min(healthy, key=rank)
+
     def _choose_for_slow_disk(self, seen: Interval, now: float) -> int:
         fast = {
             node: voter.wait
@@ -242,6 +275,7 @@ def _predict_reason(status: PeerStatus, shortest_wait: float) -> Reason | None:
     applies = {
         Reason.FULL_DISK: status.disk_full,
         Reason.SLOW_DISK: _is_slower(note.disk_wait_seconds, shortest_wait),
+        Reason.CORRUPTION: status.is_corrupt,
         Reason.ZONE: ZoneSettings(note.zone, note.leader_zone).is_outside,
     }
     return next((reason for reason in Reason if applies[reason]), None)
@@ -258,6 +292,6 @@ def _is_healthy(node: int, seen: Interval) -> bool:
     The voter reports the speed of its own disk, because a distant leader waits long for every acknowledgement.
     """
     voter, note = seen.voters[node], seen.zone_notes.get(node)
-    if note is None or _is_slower(note.disk_wait_seconds, seen.disk_wait, ZONE_SLOW_FACTOR):
+    if voter.is_corrupt or note is None or _is_slower(note.disk_wait_seconds, seen.disk_wait, ZONE_SLOW_FACTOR):
         return False
     return bool(voter.has_space) and voter.is_responsive and voter.is_current and voter.has_applied

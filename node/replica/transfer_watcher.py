@@ -13,9 +13,12 @@ from collections.abc import Callable, Iterable
 from typing import Protocol
 
 from raftstorage.node.datadir.disk_space import DiskWatcher, SpaceLevel
+from raftstorage.node.raft.quorum import has_quorum
+from raftstorage.node.raft.tracker import ProgressState
 from raftstorage.node.raft.types import Role, RoleChange
 from raftstorage.node.replica.driver import Driver
 from raftstorage.node.replica.peer_status import PeerStatus
+from raftstorage.node.replica.state import UNRESPONSIVE_SECONDS
 from raftstorage.node.replica.transfer_policy import (
     Interval,
     Reason,
@@ -47,6 +50,15 @@ class PeerReports(Protocol):
         """Return the peer's latest report, or None if the peer is disconnected or has sent none."""
 
 
+class Corruption(Protocol):
+    """What the node knows about its own database. See `CorruptionMarker`."""
+
+    @property
+    def is_database_suspect(self) -> bool: ...
+    @property
+    def is_database_corrupt(self) -> bool: ...
+
+
 class TransferWatcher:
     """Samples the driver at each tick, and asks the policy after each interval.
 
@@ -61,7 +73,9 @@ class TransferWatcher:
         peers: PeerReports,
         zones: ZoneSettings,
         is_job_running: Callable[[], bool],
+        corruption: Corruption,
     ) -> None:
+        self._corruption = corruption
         self._driver = driver
         self._disk = disk
         self._peers = peers
@@ -71,6 +85,8 @@ class TransferWatcher:
         self._statuses: dict[int, PeerStatus] = {}  # the latest of each member, also after it has disconnected
         self._disk_waits = deque([0.0], DISK_WAIT_INTERVALS)
         self._note = ZoneNote(zone=zones.zone, leader_zone=zones.leader_zone)
+        #: See `IntegrityNote.needed_voters`. Updated after each interval.
+        self.needed_voters: tuple[int, ...] = ()
         self._begin_interval(0.0)
         driver.on_role.append(self._on_role_change)
         driver.on_tick.append(self._sample)
@@ -78,11 +94,41 @@ class TransferWatcher:
 
     def local_status(self) -> PeerStatus:
         """Return the status to send to the peers."""
-        return PeerStatus(self._disk.level is not SpaceLevel.AMPLE, self._driver.applied_index, self._note)
+        return PeerStatus(
+            self._disk.level is not SpaceLevel.AMPLE,
+            self._driver.applied_index,
+            self._note,
+            self._corruption.is_database_suspect,
+            self.needed_voters,
+        )
+
+    def connected_statuses(self) -> dict[int, PeerStatus]:
+        return {peer: self._statuses[peer] for peer in self._peers.list_connected() if peer in self._statuses}
+
+    def list_intact_peers(self) -> frozenset[int]:
+        """Return the connected peers that have not reported corrupt data."""
+        corrupt = [peer for peer, status in self._statuses.items() if status.is_corrupt]
+        return frozenset(self._peers.list_connected()) - {self._driver.node_id, *corrupt}
+
+    def _find_needed_voters(self) -> tuple[int, ...]:
+        """Return the voters without whose snapshot this leader cannot accept or finish a commit."""
+        driver = self._driver
+        if driver.role is not Role.LEADER:
+            return ()
+        voters = [peer for peer in driver.peers() if driver.membership.has_vote(peer.node_id)]
+        behind = tuple(peer.node_id for peer in voters if peer.state == str(ProgressState.SNAPSHOT))
+        with_space = {peer.node_id for peer in voters if self._peers.has_space(peer.node_id) is not False}
+        is_stalled = driver.uncommitted_seconds >= UNRESPONSIVE_SECONDS and driver.commit_index < driver.last_index
+        if not is_stalled and len(with_space) == len(voters):
+            return ()
+        silent = filter(driver.is_peer_unresponsive, with_space)
+        stalled = (node for node in with_space if driver.stall_seconds(node) >= UNRESPONSIVE_SECONDS)
+        storing = with_space.difference(behind, silent, stalled) | {driver.node_id}
+        return () if has_quorum(driver.quorum_voter_sets(), storing) else behind
 
     def record_status(self, peer: int, status: PeerStatus) -> None:
         """Record a peer's status when it arrives."""
-        if self._driver.membership.member(peer) is not None:
+        if self._driver.membership.member(peer) is not None or peer == self._driver.leader:
             self._statuses[peer] = status
         if status.zone_note is not None and status.zone_note.pauses:
             self._policy.pauses.merge(status.zone_note.pauses, _now())
@@ -111,6 +157,7 @@ class TransferWatcher:
 
     def _on_role_change(self, change: RoleChange) -> None:
         self._policy.reset()
+        self.needed_voters = ()
         if change.role is Role.LEADER:
             self._begin_interval(_now())
 
@@ -130,6 +177,7 @@ class TransferWatcher:
         if self._disk_wait or driver.applied_index > self._applied_index:  # an idle disk shows nothing
             self._disk_waits.append(self._disk_wait)
         self._update_note(now)
+        self.needed_voters = self._find_needed_voters()
         if driver.role is Role.LEADER and not self._is_disk_full and (target := self._decide(now)):
             driver.start_transfer(target)
         self._begin_interval(now)
@@ -201,6 +249,7 @@ class TransferWatcher:
                 if status.zone_note is not None and node in driver.membership.voters
             },
             disk_wait=min(self._disk_waits),
+            is_corrupt=self._corruption.is_database_corrupt,
         )
 
     def _observe_voter(self, node: int, match_index: int) -> Voter:
@@ -212,6 +261,7 @@ class TransferWatcher:
             is_current=match_index >= self._applied_index,
             is_responsive=node not in self._unresponsive,
             has_applied=node in self._statuses and self._statuses[node].applied_index >= self._applied_index,
+            is_corrupt=node in self._statuses and self._statuses[node].is_corrupt,
         )
 
     def _is_busy(self) -> bool:

@@ -11,6 +11,7 @@ from time import perf_counter
 
 import grpc
 from raftstorage.node.engine.engine import Engine
+from raftstorage.node.engine.types import EngineError
 from raftstorage.node.monitoring.metrics import NodeMetrics
 from raftstorage.node.process.runtime import connection_limit
 from raftstorage.node.process.stalls import describe_request, record_work
@@ -98,7 +99,10 @@ class _DirectStream:
             load = request.load_before
             is_readable = load.at_least <= server.engine.state.written_tid >= server.engine.sites.readable_from
             if is_readable and not load.siblings:
-                found = server.engine.reader.try_load(load.oid, load.before)
+                try:
+                    found = server.engine.reader.try_load(load.oid, load.before)
+                except EngineError:  # the normal handler reads again, and reports the failure
+                    found = None
                 record_work(begun, describe_request, call)
                 if found is not None:
                     session.idle_messages = 0

@@ -128,6 +128,20 @@ def write_durably(files: SnapshotFiles, path: Path, content: bytes) -> None:
     files.sync_directory(path.parent)
 
 
+def move_durably(files: SnapshotFiles, directory: Path, target: Path) -> None:
+    """Sync the files of a flat directory, and then durably rename it. Raises OSError on failure."""
+    for name in files.names(directory):
+        descriptor = files.open_to_read(directory / name)
+        try:
+            files.sync(descriptor)
+        finally:
+            files.close(descriptor)
+    files.sync_directory(directory)
+    files.rename(directory, target)
+    files.sync_directory(target.parent)
+    files.sync_directory(directory.parent)
+
+
 class Worker(Protocol):
     """Runs short blocking functions off the event loop. The simulator's worker runs them inline."""
 
@@ -231,6 +245,9 @@ class FileChecksums:
             found.append((info.size, crc))
         self._cache = known
         return found
+
+    def clear(self) -> None:
+        self._cache = {}
 
     async def _compute(self, path: Path, size: int) -> int:
         files, worker = self._files, self._worker

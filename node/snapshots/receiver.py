@@ -11,6 +11,7 @@ from contextlib import aclosing, suppress
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
+from typing import NamedTuple
 
 from raftstorage.node.snapshots.files import SYSTEM_FILES, SnapshotFiles, ThreadWorker, Worker
 from raftstorage.node.snapshots.install import current_database, database_name
@@ -18,6 +19,7 @@ from raftstorage.node.snapshots.rate_limit import RateLimiter
 from raftstorage.node.snapshots.staging import BadChunk, StagingArea
 from raftstorage.node.snapshots.types import (
     NullSnapshotObserver,
+    SnapshotCorrupt,
     SnapshotError,
     SnapshotObserver,
     SnapshotRefused,
@@ -68,6 +70,25 @@ class FetchedSnapshot:
     index: int
     term: int
     membership: bytes
+    id: str = ""
+
+
+class Requirements(NamedTuple):
+    """What a node requires of one snapshot. The receiver checks what it can, because older senders ignore this.
+
+    Attributes:
+        min_index: The lowest acceptable index of the snapshot's last entry.
+        accepts_corrupt: Whether the sender may send data that it knows to be corrupt.
+        rejected_id: A snapshot that has already failed its check.
+        reserve_bytes: The disk space that must remain free, in addition to `FetchOptions.reserve_bytes`.
+        spare_name: The directory for a snapshot at the same entry as the installed one, or "" to refuse it.
+    """
+
+    min_index: int = 0
+    accepts_corrupt: bool = False
+    rejected_id: str = ""
+    reserve_bytes: int = 0
+    spare_name: str = ""
 
 
 class SnapshotFetcher:
@@ -96,6 +117,8 @@ class SnapshotFetcher:
         self._limiter = RateLimiter(self._options.bytes_per_second, 4 * MIB)
         self.received = 0  # Total bytes received by this fetcher.
         self._incoming: StagingArea | None = None
+        self._wanted = Requirements()
+        self._name = ""  # The directory that the snapshot of the accepted manifest will have.
         self._max_done_bytes = 0  # The highest number of bytes of this snapshot staged so far.
         self._has_advanced = False  # Whether the current stream has exceeded that number.
         self._is_manifest_accepted = False  # Whether the source confirmed the manifest and this node accepted it.
@@ -111,7 +134,16 @@ class SnapshotFetcher:
         """Stop the worker threads. No fetch may be running."""
         await self.worker.close()
 
-    async def fetch(self, source: SnapshotSource) -> FetchedSnapshot:
+    async def discard(self) -> None:
+        """Remove a partly fetched snapshot. No fetch may be running. Raises OSError on failure."""
+        await self._open_staging_area().discard()
+
+    def _open_staging_area(self) -> StagingArea:
+        return StagingArea(
+            self._directory / "incoming", self.files, self.worker, self._limiter, self._options.sync_bytes
+        )
+
+    async def fetch(self, source: SnapshotSource, wanted: Requirements | None = None) -> FetchedSnapshot:
         """Fetch the source's snapshot into a new database directory, resuming an earlier fetch if possible.
 
         The call may be cancelled. After a failure, the next fetch reuses the data in `incoming/`.
@@ -119,6 +151,7 @@ class SnapshotFetcher:
         Raises:
             SnapshotRefused: The snapshot is invalid or already installed. Nothing was changed.
             SnapshotTooLarge: There is not enough free disk space.
+            SnapshotCorrupt: The source's data is known to be corrupt.
             SnapshotUnavailable: The source did not deliver the snapshot.
             InstallError: The node's `database` file is invalid.
             OSError: This node's disk failed.
@@ -126,9 +159,8 @@ class SnapshotFetcher:
         if self._incoming is not None:
             raise RuntimeError("a snapshot fetch is already in progress")
         self._is_manifest_accepted = False
-        self._incoming = incoming = StagingArea(
-            self._directory / "incoming", self.files, self.worker, self._limiter, self._options.sync_bytes
-        )
+        self._wanted = wanted or Requirements()
+        self._incoming = incoming = self._open_staging_area()
         try:
             begin = asyncio.get_running_loop().time()
             await incoming.load()
@@ -161,8 +193,11 @@ class SnapshotFetcher:
         self._max_done_bytes = incoming.done_bytes
         while not incoming.is_complete or not self._is_manifest_accepted:
             self._has_advanced = False
+            request = incoming.request()
+            request.is_checked = True
+            request.min_index, request.accepts_corrupt = self._wanted.min_index, self._wanted.accepts_corrupt
             try:
-                async with aclosing(source.open(incoming.request())) as stream:
+                async with aclosing(source.open(request)) as stream:
                     if not await self._receive(stream, incoming):
                         if not changed:
                             changed = True
@@ -218,11 +253,18 @@ class SnapshotFetcher:
         return True
 
     async def _check_local_state(self, manifest: pb.SnapshotManifest, incoming: StagingArea) -> None:
-        """Raise SnapshotRefused if this node already has the snapshot or has too little disk space for it."""
+        """Raise SnapshotError if the snapshot is of no use to this node, or does not fit on its disk."""
+        wanted = self._wanted
+        if manifest.snapshot_id == wanted.rejected_id:
+            raise SnapshotCorrupt("its snapshot has not passed the check")
+        if manifest.index < wanted.min_index:
+            raise SnapshotRefused(f"the snapshot ends at index {manifest.index}, before {wanted.min_index}")
         installed = await self.worker.run(partial(current_database, self._directory, self.files))
-        if database_name(manifest.index, manifest.term) == installed.name:
+        name = database_name(manifest.index, manifest.term)
+        self._name = (wanted.spare_name or name) if name == installed.name else name
+        if self._name == installed.name:
             raise SnapshotRefused(f"the snapshot at index {manifest.index} is already installed")
-        available = await incoming.available_bytes() - self._options.reserve_bytes
+        available = await incoming.available_bytes() - self._options.reserve_bytes - wanted.reserve_bytes
         total = total_bytes(manifest)
         if total > available:
             raise SnapshotTooLarge(
@@ -240,7 +282,7 @@ class SnapshotFetcher:
     async def _finish(self, incoming: StagingArea) -> FetchedSnapshot:
         if (manifest := incoming.manifest) is None:
             raise RuntimeError("no snapshot was fetched")
-        target = self._directory / database_name(manifest.index, manifest.term)
+        target = self._directory / self._name
         try:
             await incoming.finish(target)
         except OSError:
@@ -248,7 +290,7 @@ class SnapshotFetcher:
             with suppress(OSError):
                 await incoming.discard()
             raise
-        return FetchedSnapshot(target, manifest.index, manifest.term, manifest.membership)
+        return FetchedSnapshot(target, manifest.index, manifest.term, manifest.membership, manifest.snapshot_id)
 
 
 async def _next_chunk(stream: _Stream, seconds: float) -> pb.SnapshotChunk | None:

@@ -10,14 +10,15 @@ import asyncio
 import logging
 import re
 import secrets
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
-from contextlib import aclosing, asynccontextmanager
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Coroutine
+from contextlib import AbstractContextManager, ExitStack, aclosing, asynccontextmanager
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
+from typing import Protocol
 
 import google_crc32c
-from raftstorage.node.engine.types import Checkpoint
+from raftstorage.node.engine.types import Checkpoint, EngineError
 from raftstorage.node.snapshots.files import (
     SYSTEM_FILES,
     FileChecksums,
@@ -28,7 +29,13 @@ from raftstorage.node.snapshots.files import (
     remove_tree,
 )
 from raftstorage.node.snapshots.rate_limit import RateLimiter
-from raftstorage.node.snapshots.types import FORMAT, NullSnapshotObserver, SnapshotError, SnapshotObserver
+from raftstorage.node.snapshots.types import (
+    FORMAT,
+    NullSnapshotObserver,
+    SnapshotCorrupt,
+    SnapshotError,
+    SnapshotObserver,
+)
 from raftstorage.proto import raft_pb2 as pb
 from raftstorage.proto.util.futures import wait_shielded
 
@@ -48,6 +55,29 @@ MAX_CREATE_ATTEMPTS = 3
 
 class TooManyReceivers(SnapshotError):
     """The limit on concurrent receivers has been reached. The receiver should retry later."""
+
+
+class BadRequest(SnapshotError):
+    """A request needs entries that this node lacks, or its resume positions do not match the snapshot."""
+
+
+def receiver_name(node_id: int) -> str:
+    """Return the name under which a SnapshotStore tracks a receiving member."""
+    return f"node {node_id}"
+
+
+class SenderGuard(Protocol):
+    """What a sender knows about the integrity of its database, whose files its snapshots share."""
+
+    @property
+    def is_corrupt(self) -> bool: ...
+    def hold_compactions(self) -> AbstractContextManager[None]: ...
+    def report(self, finding: str) -> None: ...
+    def is_needed(self, receiver: str) -> bool:
+        """Return whether commits are waiting for the receiver to install a snapshot."""
+
+    async def check(self, directory: Path, index: int) -> str:
+        """Return what is corrupt in a snapshot, or "". Raises SnapshotError if that is unknown."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,12 +113,16 @@ class ServeOptions:
 class Snapshot:
     """A snapshot on disk. It is retained while it has `readers`, and until the loop time `needed_until`."""
 
-    def __init__(self, directory: Path, manifest: pb.SnapshotManifest, now: float) -> None:
+    def __init__(self, directory: Path, manifest: pb.SnapshotManifest, now: float, generation: int) -> None:
+        self.generation = generation
         self.directory = directory
         self.manifest = manifest
         self.created_at = now
         self.readers = 0
         self.needed_until = now
+        self.checked = asyncio.Event()
+        #: Once `checked` is set: why the snapshot is not known to be intact, or "".
+        self.doubt = ""
 
     @property
     def index(self) -> int:
@@ -101,6 +135,8 @@ class SnapshotStore:
     Use it only on the event loop; `worker` performs the disk I/O. `checkpoint(path)` must create a consistent copy
     of the database at `path`. `floor()` returns the index at which this node's log begins; a snapshot with a lower
     index is useless, because the entries that follow it are gone. `applied()` returns the last applied index.
+
+    Set `guard` to have each new snapshot checked while it is being sent.
     """
 
     def __init__(
@@ -121,6 +157,8 @@ class SnapshotStore:
         self.worker = worker or ThreadWorker()
         self.observer = observer or NullSnapshotObserver()
         self.limiter = RateLimiter(self.options.bytes_per_second, 4 * self.options.chunk_bytes)
+        self.guard: SenderGuard | None = None
+        self._generation = 0  # Only snapshots of this generation are served; see `invalidate`.
         self._directory = directory
         self._checkpoint = checkpoint
         self._floor = floor
@@ -138,7 +176,7 @@ class SnapshotStore:
         self._idle.set()
         self._stopping = False
         self._timer: asyncio.TimerHandle | None = None
-        self._cleanup_tasks: set[asyncio.Task[None]] = set()
+        self._tasks: set[asyncio.Task[None]] = set()
 
     async def start(self) -> None:
         """Create the directory, and remove any snapshots from before the restart. Raises OSError on failure."""
@@ -157,7 +195,7 @@ class SnapshotStore:
         await self._idle.wait()
         if self._timer is not None:
             self._timer.cancel()
-        tasks = [*self._cleanup_tasks, *([self._create_task] if self._create_task else [])]
+        tasks = [*self._tasks, *([self._create_task] if self._create_task else [])]
         for task in tasks:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
@@ -179,8 +217,28 @@ class SnapshotStore:
         """Return the index of the last snapshot sent to `receiver`, even partly, or None if none was sent."""
         return self._sent.get(receiver)
 
+    def invalidate(self) -> None:
+        """Open no more streams of the existing snapshots, because the database's files have changed."""
+        self._generation += 1
+        self._latest = None
+        self._checksums.clear()
+
+    def report_corruption(self, generation: int, finding: str) -> None:
+        """Report a finding in a snapshot, unless the database has been replaced since."""
+        if self.guard is not None and generation == self._generation:
+            self.guard.report(finding)
+
     @asynccontextmanager
-    async def open(self, receiver: str, snapshot_id: str = "") -> AsyncIterator[Snapshot]:
+    async def temporary_path(self) -> AsyncIterator[Path]:
+        """Provide a path for a directory, which is removed afterwards, or after a crash by the next start."""
+        path = self._directory / self._new_id()
+        try:
+            yield path
+        finally:
+            await self._remove(path)
+
+    @asynccontextmanager
+    async def open(self, receiver: str, snapshot_id: str = "", min_index: int = 0) -> AsyncIterator[Snapshot]:
         """Provide a snapshot for `receiver`, and retain it until the context exits.
 
         This is the snapshot `snapshot_id` if that is still usable, otherwise the latest or a new snapshot. Raises
@@ -188,6 +246,8 @@ class SnapshotStore:
         """
         if self._stopping:
             raise SnapshotError("this node is shutting down")
+        if min_index > self._applied():
+            raise BadRequest(f"this node has not applied entry {min_index} yet")
         streams = self._receivers.get(receiver, 0)
         if streams >= MAX_STREAMS_PER_RECEIVER or (
             not streams and len(self._receivers) >= self.options.max_receivers
@@ -197,8 +257,8 @@ class SnapshotStore:
         self._idle.clear()
         try:
             snapshot = self._snapshots.get(snapshot_id)
-            if snapshot is None or snapshot.index < self._floor():
-                snapshot = await self._latest_or_new()
+            if snapshot is None or not self._is_usable(snapshot, min_index):
+                snapshot = await self._latest_or_new(min_index)
             snapshot.readers += 1
             self._sent[receiver] = snapshot.index
             try:
@@ -216,9 +276,9 @@ class SnapshotStore:
 
     # ---- creation ------------------------------------------------------------------------------------
 
-    async def _latest_or_new(self) -> Snapshot:
+    async def _latest_or_new(self, min_index: int) -> Snapshot:
         """Return the latest snapshot if it is recent enough, or else a new one shared by all waiting receivers."""
-        if self._latest is not None and self._is_reusable(self._latest):
+        if self._latest is not None and self._is_reusable(self._latest, min_index):
             return self._latest
         for _ in range(MAX_CREATE_ATTEMPTS):
             if self._create_task is None:
@@ -231,15 +291,20 @@ class SnapshotStore:
                 raise
             except Exception as error:
                 raise SnapshotError(f"cannot create a snapshot: {error}") from error
-            if snapshot.index >= self._floor():
+            if snapshot.generation == self._generation and snapshot.index >= max(min_index, self._floor()):
                 return snapshot
         raise SnapshotError(
             "cannot create a snapshot: on every attempt, the log was compacted past it during creation"
         )
 
-    def _is_reusable(self, snapshot: Snapshot) -> bool:
+    def _is_usable(self, snapshot: Snapshot, min_index: int) -> bool:
+        if snapshot.doubt and self.guard is not None and not self.guard.is_corrupt:
+            return False  # a new snapshot may pass its check
+        return snapshot.generation == self._generation and snapshot.index >= max(min_index, self._floor())
+
+    def _is_reusable(self, snapshot: Snapshot, min_index: int) -> bool:
         return (
-            snapshot.index >= self._floor()
+            self._is_usable(snapshot, min_index)
             and self._applied() - snapshot.index <= self.options.max_lag
             and _now() - snapshot.created_at <= self.options.max_age_seconds
         )
@@ -247,21 +312,45 @@ class SnapshotStore:
     async def _create(self) -> Snapshot:
         self._create_index = self._applied()
         try:
-            return await self._create_files()
+            if self.guard is None:
+                return await self._create_files()
+            with ExitStack() as hold:
+                hold.enter_context(self.guard.hold_compactions())
+                snapshot = await self._create_files()
+                snapshot.readers += 1
+                self._start_task(self._check(self.guard, snapshot, hold.pop_all()))
+            return snapshot
         # Reset the task here rather than in its done callback. A receiver that arrives before the callback runs
         # must start a new task.
         finally:
             self._create_task = self._create_index = None
 
+    async def _check(self, guard: SenderGuard, snapshot: Snapshot, hold: ExitStack) -> None:
+        """Check a snapshot. Its checksums were computed before, and so reveal any damage after the check."""
+        try:
+            snapshot.doubt = await guard.check(snapshot.directory, snapshot.index)
+            if snapshot.doubt:
+                self.report_corruption(snapshot.generation, snapshot.doubt)
+        except SnapshotError as error:
+            log.warning("%s", error)
+            snapshot.doubt = str(error)
+        finally:
+            hold.close()
+            snapshot.readers -= 1
+            snapshot.checked.set()
+        await self._remove_unused()
+
     async def _create_files(self) -> Snapshot:
-        begin = _now()
+        begin, generation = _now(), self._generation
         snapshot_id = self._new_id()
         directory = self._directory / snapshot_id
         try:
             state = await self._checkpoint(directory)
             names = await self.worker.run(partial(self.files.names, directory))
             sums = await self._checksums.compute_all([directory / name for name in names])
-        except BaseException:
+        except BaseException as error:
+            if isinstance(error, EngineError | OSError):
+                self.report_corruption(generation, str(error))
             await self._remove(directory)
             raise
         listed = [pb.SnapshotFile(name=n, size=s, crc32c=crc) for n, (s, crc) in zip(names, sums, strict=True)]
@@ -273,7 +362,7 @@ class SnapshotStore:
             files=listed,
             format=FORMAT,
         )
-        self._latest = self._snapshots[snapshot_id] = snapshot = Snapshot(directory, manifest, _now())
+        self._latest = self._snapshots[snapshot_id] = snapshot = Snapshot(directory, manifest, _now(), generation)
         snapshot.needed_until += self.options.linger_seconds  # A receiver that gave up waiting may retry.
         self._schedule_cleanup()
         self.observer.snapshot_done("made", _now() - begin)
@@ -288,9 +377,12 @@ class SnapshotStore:
     # ---- cleanup -------------------------------------------------------------------------------------
 
     def _schedule_cleanup(self) -> None:
-        task = asyncio.create_task(self._remove_unused(), name="raftstorage-snapshots-tidy")
-        self._cleanup_tasks.add(task)
-        task.add_done_callback(self._cleanup_tasks.discard)
+        self._start_task(self._remove_unused())
+
+    def _start_task(self, work: Coroutine[None, None, None]) -> None:
+        task = asyncio.create_task(work, name="raftstorage-snapshots")
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
 
     async def _remove_unused(self) -> None:
         """Remove the snapshots that no receiver needs, and schedule the next cleanup."""
@@ -329,19 +421,8 @@ def _now() -> float:
     return asyncio.get_running_loop().time()
 
 
-class BadRequest(SnapshotError):
-    """The resume positions in a request do not match the requested snapshot."""
-
-
-class SnapshotCorrupt(SnapshotError):
-    """A snapshot file no longer matches its checksum, so this node's database is corrupt."""
-
-
 async def stream_snapshot(
-    store: SnapshotStore,
-    receiver: str,
-    request: pb.SnapshotRequest,
-    on_corruption: Callable[[Path], None] = lambda path: None,
+    store: SnapshotStore, receiver: str, request: pb.SnapshotRequest
 ) -> AsyncGenerator[pb.SnapshotChunk, None]:
     """Yield the manifest, and then the data that the receiver is missing (see raft.proto).
 
@@ -349,28 +430,45 @@ async def stream_snapshot(
 
     Raises:
         TooManyReceivers: The limit on concurrent receivers has been reached.
-        BadRequest: The resume positions in `request` are invalid.
-        SnapshotCorrupt: A file is corrupt. `on_corruption` is called first.
+        BadRequest: This node cannot satisfy `request`.
+        SnapshotCorrupt: The data is not known to be intact, and the receiver must not get such data.
         SnapshotError: No snapshot can be created.
         OSError: A file cannot be read.
     """
     begin = asyncio.get_running_loop().time()
-    try:
-        async with store.open(receiver, request.snapshot_id) as snapshot:
-            manifest = snapshot.manifest
-            have = _resume_positions(request, manifest)
-            yield pb.SnapshotChunk(manifest=manifest)
-            if request.snapshot_id not in ("", manifest.snapshot_id):
-                return  # The receiver keeps the files that the two snapshots share, and sends a new request.
+    _refuse_corrupt_data(store.guard, receiver, request)
+    async with store.open(receiver, request.snapshot_id, request.min_index) as snapshot:
+        if store.guard is not None and not request.is_checked:
+            await snapshot.checked.wait()
+            _refuse_corrupt_data(store.guard, receiver, request, snapshot.doubt)
+        manifest = snapshot.manifest
+        have = _resume_positions(request, manifest)
+        yield pb.SnapshotChunk(manifest=manifest)
+        if request.snapshot_id not in ("", manifest.snapshot_id):
+            return  # The receiver keeps the files that the two snapshots share, and sends a new request.
+        try:
             for file in manifest.files:
                 async with aclosing(_stream_file(store, snapshot, file, have.get(file.name, 0))) as chunks:
                     async for chunk in chunks:
                         yield chunk
-    except SnapshotCorrupt as error:
-        log.critical("%s", error)
-        on_corruption(snapshot.directory)
-        raise
+        except (SnapshotCorrupt, OSError) as error:
+            store.report_corruption(snapshot.generation, str(error))
+            store.invalidate()
+            raise
     store.observer.snapshot_done("served", asyncio.get_running_loop().time() - begin)
+
+
+def _refuse_corrupt_data(
+    guard: SenderGuard | None, receiver: str, request: pb.SnapshotRequest, doubt: str = ""
+) -> None:
+    """Raise SnapshotCorrupt if the data is in doubt, unless the receiver accepts that.
+
+    A receiver of an older release cannot decide, and gets such data only if commits need that receiver.
+    """
+    if guard is None or not (guard.is_corrupt or doubt):
+        return
+    if not (request.accepts_corrupt if request.is_checked else guard.is_needed(receiver)):
+        raise SnapshotCorrupt("that node has found corrupt data" if guard.is_corrupt else doubt)
 
 
 def _resume_positions(request: pb.SnapshotRequest, manifest: pb.SnapshotManifest) -> dict[str, int]:

@@ -42,6 +42,10 @@ class SourceFailed(SnapshotError):
         self.final = final
 
 
+class SnapshotCorrupt(SnapshotError):
+    """The sender's data is corrupt, or has not been proved intact."""
+
+
 class SnapshotUnavailable(SnapshotError):
     """The source did not deliver the snapshot. The message gives the most recent failure."""
 
@@ -53,7 +57,7 @@ class SnapshotSource(Protocol):
         """Open a snapshot stream, which the caller must close.
 
         The source adds the handshake (`hello`) to `request`. An empty chunk reports that a part of the next chunk
-        has arrived. Raises SourceFailed if the stream fails.
+        has arrived. Raises SnapshotCorrupt if the source reports corrupt data, and otherwise SourceFailed.
         """
 
 

@@ -7,6 +7,7 @@ from collections.abc import Collection, Mapping
 
 from raftstorage.node.engine.databases import Databases
 from raftstorage.node.engine.engine import Engine
+from raftstorage.node.engine.types import EngineError
 from raftstorage.node.service.session import ClientSession
 from raftstorage.node.service.storage import StorageService
 from raftstorage.node.upkeep.options import Settings
@@ -130,7 +131,11 @@ def list_unpacked(
     names = []
     for number, engine in databases.engines.items():
         if _is_writable(engine) and not engine.is_unchanged_copy and engine.approximate_size()[0] >= min_bytes:
-            oldest = next(engine.state.store.scan("transactions", next_tid(engine.pack.tid or Z64)), None)
+            try:
+                oldest = next(engine.state.store.scan("transactions", next_tid(engine.pack.tid or Z64)), None)
+            except EngineError as error:  # `status` must work on a corrupt node
+                engine.report_failed_read(error)
+                continue
             if oldest is not None and oldest[0] < timestamp_tid(max(0.0, now - min_seconds)):
                 names.append(databases.catalog.rows[number].name)
     return names

@@ -5,18 +5,14 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable, Iterator
-from contextlib import suppress
 
 from raftstorage.node.diagnostics.backups import is_saved_by_job
 from raftstorage.node.diagnostics.installation import Adviser
 from raftstorage.node.diagnostics.problems import format_problem
-from raftstorage.node.diagnostics.upkeep import format_names
 from raftstorage.node.engine.databases import Databases
-from raftstorage.node.engine.types import EngineError
 from raftstorage.node.options import NodeOptions
 from raftstorage.node.service.initial_restore import find_restore_refusal
 from raftstorage.node.upkeep.facts import list_unpacked
-from raftstorage.proto.admin_pb2 import VerifyReport
 from raftstorage.proto.settings.upkeep import BACKUP_TRY, OFFLOAD, PACK, RESTORE, VERIFY, parse_separate_jobs
 from raftstorage.proto.util.text import format_duration
 
@@ -41,16 +37,13 @@ class JobMonitor:
         self._now = now
         self._is_leader = is_leader
         self._started_at = self._verified_at = time.monotonic()
-        #: By database number, the tid as of which a verification has found corrupt data.
-        self._corrupt: dict[int, bytes] = {}
         self._unpacked: list[str] = []
 
     async def run(self) -> None:
         """Keep the pack's metric current on the leader. On other nodes, a snapshot may be replacing the store."""
         while PACK in self._ages:
             if self._is_leader():
-                with suppress(EngineError):  # corrupt data is for a verification to report
-                    self.find_unpacked()
+                self.find_unpacked()
             else:
                 self._unpacked = []
             await asyncio.sleep(PACK_CHECK_SECONDS)
@@ -61,32 +54,20 @@ class JobMonitor:
             self._unpacked = list_unpacked(self._databases, self._now(), 0, age)
         return self._unpacked
 
-    def record_verification(self, number: int, report: VerifyReport, is_tenant: bool) -> None:
-        """Record the last report of a verification of the database `number`."""
-        if not is_tenant:
-            self._verified_at = time.monotonic()
-        if report.tid >= self._corrupt.get(number, b""):  # an earlier state may not include the corrupt data
-            self._corrupt.pop(number, None)
-            if not report.digest:
-                self._corrupt[number] = report.tid
+    def record_verification(self) -> None:
+        self._verified_at = time.monotonic()
 
     def is_failing(self, job: str) -> bool:
         tier = self._databases.default.tier.cluster_state
         has_failed = {
             OFFLOAD: tier.problem and not tier.halted,
             PACK: self._unpacked,
-            VERIFY: self._list_corrupt(),
             RESTORE: self._find_restore_refusal(),
         }
         return bool(has_failed.get(job)) or self._is_late(job)
 
     def list_problems(self) -> Iterator[str]:
-        """Describe corrupt data, and on the leader also a refused restore and the jobs that are late."""
-        if names := self._list_corrupt():
-            yield format_problem(
-                f"the last verification found corrupt data in {format_names(names)}",
-                "run raftstorage verify --all, and follow its advice",
-            )
+        """On the leader, describe a refused restore and the jobs that are late."""
         if refusal := self._find_restore_refusal():
             advice = self._adviser.choose(
                 "restore into empty directories. To keep this data, restart the nodes with their earlier options, "
@@ -103,10 +84,6 @@ class JobMonitor:
 
     def _find_restore_refusal(self) -> str:
         return find_restore_refusal(self._databases, self._options) if self._is_leader() else ""
-
-    def _list_corrupt(self) -> list[str]:
-        rows = map(self._databases.catalog.rows.get, list(self._corrupt))
-        return sorted(row.name for row in rows if row is not None)
 
     def _is_late(self, job: str) -> bool:
         if job not in (VERIFY, BACKUP_TRY) or job not in self._ages:

@@ -4,12 +4,14 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Sequence, Set
+from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
 import google_crc32c
 from raftstorage.node.raft.types import Entry, HardState
 from raftstorage.node.wal import format as fmt
+from raftstorage.node.wal.check import SegmentState
 from raftstorage.node.wal.files import SYSTEM, Files
 from raftstorage.node.wal.format import WalCorrupt, WalError
 from raftstorage.node.wal.index import EntryIndex, Placement, RecordLocation
@@ -229,6 +231,19 @@ class Wal:
         segment = self._current
         return segment.unique_name, segment.end
 
+    def list_segments(self) -> tuple[SegmentState, ...]:
+        """Return the state of all segments, oldest first, for a check of their files."""
+        segments = list(self._segments.values())
+        return tuple(SegmentState(each.sequence, each.path, each.end, each is segments[-1]) for each in segments)
+
+    def has_segment(self, sequence: int) -> bool:
+        """Return whether the log has the segment, and is not about to delete it."""
+        return sequence in self._segments and sequence >= self._first_needed_sequence
+
+    def last_index_of(self, sequence: int) -> int:
+        """Return the index of the last entry in the segments up to `sequence`, or else the base index."""
+        return self._index.last_before(sequence + 1, 0)
+
     def bytes_on_disk(self) -> int:
         """Return the total size of all segments, including preallocated space."""
         return sum(segment.size for segment in list(self._segments.values()))
@@ -382,6 +397,11 @@ class Wal:
         self._hard_state = hard_state or self._hard_state
         self._index.reset(index, term)
 
+    def end_segment(self, sequence: int) -> None:
+        """Append no more to the segment `sequence`, so that it can be deleted. Errors are as for `write`."""
+        if self._current.sequence == sequence:
+            self._begin_segment(fmt.MARK_BYTES)
+
     def shorten(self) -> None:
         """Replace the log with one small, empty segment, unless it is already short. Startup reads the entire log.
 
@@ -414,7 +434,8 @@ class Wal:
         try:
             size = 0
             for sequence in gone:
-                self._files.remove(self._segments[sequence].path)
+                with suppress(FileNotFoundError):  # a node compacts its log after it has lost a segment
+                    self._files.remove(self._segments[sequence].path)
                 segment = self._segments.pop(sequence)
                 size += segment.size
                 segment.close()

@@ -50,6 +50,7 @@ def as_json(statuses: Sequence[NodeStatus]) -> dict[str, Any]:
             node["certificate"] = scalar_fields(reply.certificate)
             node["followed"] = scalar_fields(reply.followed) if reply.HasField("followed") else None
             node["tier"] = scalar_fields(reply.tier) if reply.HasField("tier") else None
+            node["integrity"] = scalar_fields(reply.integrity) if reply.HasField("integrity") else None
             node["upkeep"] = dict(sorted(reply.upkeep.settings.options.items()))
             node["copies"] = [scalar_fields(copy) for copy in reply.copies]
             node["holds"] = [{"client": scalar_fields(hold.client), **hold_as_json(hold)} for hold in reply.holds]

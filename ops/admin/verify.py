@@ -54,6 +54,11 @@ class NodeResult:
     def is_intact(self) -> bool:
         return self.report.done and not self.problems and not self.error
 
+    @property
+    def is_corrupt(self) -> bool:
+        """Whether data was unreadable. Other problems, such as dangling references, leave the digest."""
+        return self.report.done and not self.report.digest
+
 
 @dataclass
 class VerifyResult:
@@ -72,6 +77,7 @@ def verify(
     addresses: Sequence[str],
     *,
     database: str = "",
+    checks_files: bool = True,
     tid: bytes | None,
     references: bool,
     timeout: float,
@@ -80,7 +86,7 @@ def verify(
     """Verify a database on all members concurrently, as of `tid` or of the leader's latest transaction.
 
     A node is abandoned after `timeout` seconds without a progress report. Raises CommandError if no leader is
-    found.
+    found. For `checks_files`, see `VerifyRequest`.
     """
     members = list_members(addresses, timeout).members
     # Query the status even if `tid` is given, because older nodes would ignore the name of the database.
@@ -92,7 +98,9 @@ def verify(
             member.node_id, member.instance, [each for each in known if each != member.address]
         )
         nodes.append(NodeResult(member.node_id, member.address, member=reported))
-    request = pb.VerifyRequest(tid=tid or last, references=references, database=database)
+    request = pb.VerifyRequest(
+        tid=tid or last, references=references, database=database, checks_files=checks_files
+    )
     return _verify_nodes(nodes, request, timeout, progress)
 
 

@@ -7,6 +7,7 @@ from functools import partial
 from typing import Annotated
 
 import typer
+from raftstorage.node.diagnostics.problems import CORRUPTION_PAGE
 from raftstorage.ops.addresses import DEFAULT_ADDRESSES, split_location
 from raftstorage.ops.admin import verify as module
 from raftstorage.ops.admin.databases import Outcome, run_on_databases
@@ -39,8 +40,8 @@ def verify(
 ) -> None:
     """Verify the checksums of all records and blobs on every node, and compare the nodes with each other.
 
-    The nodes keep serving requests meanwhile. Exits with status 1 if data is corrupt, differs between nodes, or
-    could not be read.
+    The nodes keep serving requests meanwhile, and also check their files on disk. A corrupt node then repairs
+    itself from an intact one. Exits with status 1 if data is corrupt, differs between nodes, or could not be read.
     """
     if tid and every:
         raise ValueError("--tid cannot be combined with --all, because each database has its own transactions")
@@ -51,7 +52,7 @@ def verify(
             check = partial(module.verify_directory, location)
         else:
             nodes, name = split_location(location)
-            check = partial(module.verify, nodes, database=name)
+            check = partial(module.verify, nodes, database=name, checks_files=not every)
         with _VerifyProgress() as bars:
             verdict = check(tid=parsed_tid, references=references, timeout=timeout, progress=bars.on_progress)
         return Outcome(module.as_json(verdict), "\n".join(_format_result(verdict)), 0 if verdict.ok else 1)
@@ -89,6 +90,24 @@ def _format_result(verdict: module.VerifyResult) -> Iterator[str]:
             yield f"  {problem}"
         if len(node.problems) > MAX_LISTED_PROBLEMS:
             yield f"  and {len(node.problems) - MAX_LISTED_PROBLEMS} more"
+        if report.warning:
+            yield f"  warning: {report.warning}"
     yield from verdict.differences
+    if any(node.is_corrupt for node in verdict.nodes):
+        yield f"{_advise_on_corruption(verdict.nodes)} ({CORRUPTION_PAGE})"
     if verdict.ok:
         yield f"all nodes have identical data up to {verdict.tid.hex()}"
+
+
+def _advise_on_corruption(nodes: Sequence[module.NodeResult]) -> str:
+    if any(node.report.digest for node in nodes):
+        return (
+            "A corrupt node repairs itself from an intact one, and raftstorage status shows its progress. "
+            "Only if it runs version 0.10.0 or earlier, replace it while an intact node is the leader"
+        )
+    if len(nodes) == 1:
+        return "No other node has this data. If it stays corrupt, get it back from a backup"
+    return (
+        "No node is known to be intact, so replace none. Start any stopped node, and if all nodes stay corrupt, "
+        "make a backup and restore it"
+    )

@@ -33,8 +33,8 @@ EMBEDDED = (
 #: The packages and top-level modules of a node. Each may import only those listed before it.
 NODE_LAYERS = (
     "diagnostics", "versions", "raft", "engine", "wal", "snapshots", "datadir", "options", "process", "rpc",
-    "replica", "monitoring", "peers", "transactions", "pack", "membership", "service", "upkeep", "assembly",
-    "embedded", "node", "private", "recover", "main", "__main__",
+    "replica", "integrity", "monitoring", "peers", "transactions", "pack", "membership", "service", "upkeep",
+    "assembly", "embedded", "node", "private", "recover", "main", "__main__",
 )  # fmt: skip
 #: The same for the client. `__init__` exports the public API, which only the pytest plugin may import.
 CLIENT_LAYERS = (

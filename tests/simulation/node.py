@@ -319,6 +319,9 @@ class SimNode:
             open_store=self.databases.open_fetched,
             activate_snapshot=self._activate_snapshot,
             retention_seconds=PEER_TIMEOUT_SECONDS,
+            checker=self.databases.check,
+            open_databases=lambda store: SimDatabases(store, self.crash_point, retention=self.retention),
+            wall_clock=self._wall_clock,
             clock=lambda: asyncio.get_running_loop().time(),
         )
         return _SimComponents(self, self._identity, durable, settings, environment, replication)

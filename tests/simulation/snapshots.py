@@ -16,6 +16,7 @@ import grpc
 from raftstorage.client.cluster.streams.session import EOF
 from raftstorage.node.engine.store.blob_files import SUFFIX
 from raftstorage.node.engine.types import Checkpoint, EngineError
+from raftstorage.node.integrity.checks import CheckRequest, Damage, check_databases, check_segments
 from raftstorage.node.snapshots.install import (
     INITIAL_DATABASE,
     InstalledDatabase,
@@ -24,13 +25,13 @@ from raftstorage.node.snapshots.install import (
 )
 from raftstorage.node.snapshots.receiver import FetchOptions, SnapshotFetcher
 from raftstorage.node.snapshots.sender import ServeOptions, SnapshotStore
-from raftstorage.node.snapshots.types import SourceFailed, total_bytes
+from raftstorage.node.snapshots.types import SnapshotCorrupt, SourceFailed, total_bytes
 from raftstorage.proto import raft_pb2 as pb
 
 from tests.simulation.blob_files import BlobFileContents
 from tests.simulation.model_disk import ModelDisk
 from tests.simulation.network import SimStream
-from tests.simulation.store import Contents, SimStore, copy_contents
+from tests.simulation.store import Contents, SimDatabases, SimStore, copy_contents
 
 if TYPE_CHECKING:
     from tests.simulation.node import SimNode
@@ -44,6 +45,7 @@ CHUNK_BYTES = (1 << 10, 4 << 10, 16 << 10)
 SYNC_BYTES = (1, 2 << 10, 16 << 10)
 #: How much of the unsynced data survives a power cut.
 POWER_CUTS = ("nothing", "everything", "something")
+CHECK_SECONDS = 0.002
 FETCH = FetchOptions(
     reserve_bytes=0, manifest_seconds=3.0, stall_seconds=1.0, attempts=3, backoff_seconds=(0.02, 0.3)
 )
@@ -130,6 +132,27 @@ class Databases:
         """Open a fetched snapshot. This is the `open_store` of `SnapshotInstaller`."""
         files = self.disk.directory_contents(directory)
         self._node.on_fetched(directory.name, digest(files))
+        store = self._stores[directory.name] = self._load(directory)
+        self._fetched_files[directory.name] = files
+        return store
+
+    async def check(self, request: CheckRequest) -> Damage:
+        """Run production's checks on a store that is loaded from the copy. This replaces the child process."""
+
+        def open_copy() -> SimDatabases:
+            store = self._load(request.directory)
+            if request.original is not None:
+                store.blob_files = self._stores[request.original.name].blob_files
+            return SimDatabases(store)
+
+        await asyncio.sleep(CHECK_SECONDS)
+        damage = Damage()
+        list(check_segments(request.segments, self._node.files.read_all, damage))
+        list(check_databases(request, open_copy, damage))
+        return damage
+
+    def _load(self, directory: Path) -> SimStore:
+        files = self.disk.directory_contents(directory)
         store = self._node.new_store(self.disk)
         try:
             store.load(b"".join(files[name] for name in sorted(files) if not name.endswith(SUFFIX)))
@@ -138,8 +161,6 @@ class Databases:
         store.blob_files.restore(
             {name.removesuffix(SUFFIX): files[name] for name in files if name.endswith(SUFFIX)}
         )
-        self._stores[directory.name] = store
-        self._fetched_files[directory.name] = files
         return store
 
     def crash(self, how: str) -> None:
@@ -253,6 +274,8 @@ class SimSource:
             while (chunk := await stream.read()) is not EOF:
                 network.corrupt_chunk(chunk)
                 yield chunk
+            if stream.failure.startswith(grpc.StatusCode.DATA_LOSS.name):
+                raise SnapshotCorrupt(stream.failure)
             if stream.failure:
                 raise SourceFailed(stream.failure)
         finally:

@@ -11,7 +11,7 @@ from raftstorage.node.engine.databases import Databases
 from raftstorage.node.engine.engine import TRANSACTION_ID_RETENTION, Engine
 from raftstorage.node.engine.packing.pack import Packs
 from raftstorage.node.engine.state import EngineState
-from raftstorage.node.engine.store.kv import Change
+from raftstorage.node.engine.store.kv import Change, KeyValueStore
 from raftstorage.node.engine.types import ApplyResult
 from raftstorage.node.raft.types import Entry
 from raftstorage.proto import SITES_LEVEL
@@ -112,7 +112,7 @@ class SimDatabases(Databases):
 
     def __init__(
         self,
-        store: MemoryStore,
+        store: KeyValueStore,
         point: Callable[[str], None] = lambda name: None,
         is_observed: Callable[[int], bool] = lambda index: False,
         observe: Callable[[], None] = lambda: None,

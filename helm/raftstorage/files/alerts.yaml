@@ -75,6 +75,22 @@ groups:
           summary: Cluster {{ $labels.job }} cannot commit if it loses another voter.
           runbook: docs/operations/alerts.md#raftstoragenosparevoter
 
+      - alert: RaftStorageDataCorrupt
+        expr: raftstorage_node_corrupt == 1
+        for: 5m
+        labels: {severity: critical, feature: core}
+        annotations:
+          summary: The node {{ $labels.instance }} has corrupt data, and has not repaired it yet.
+          runbook: docs/operations/alerts.md#raftstoragedatacorrupt
+
+      - alert: RaftStorageDataRepaired
+        expr: raftstorage_node_recent_repairs > min_over_time(raftstorage_node_recent_repairs[1d])
+        for: 1m
+        labels: {severity: warning, feature: core}
+        annotations:
+          summary: The node {{ $labels.instance }} has repaired corrupt data, so its disk may be failing.
+          runbook: docs/operations/alerts.md#raftstoragedatarepaired
+
       - alert: RaftStorageDiskFull
         expr: raftstorage_node_disk_full == 1
         for: 2m

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 
 from raftstorage.node.engine.store.blob_files import BlobFiles
+from raftstorage.node.engine.types import EngineError
 
 
 class DeleteRange(NamedTuple):
@@ -120,11 +122,20 @@ class KeyValueStore(KeySpace, Protocol):
         success, or the number of bytes of free disk space that were missing.
         """
 
+    def pause_compactions(self, is_paused: bool) -> None:
+        """Pause or resume automatic compactions. After one has read corrupt data, the store rejects all writes."""
+
     def checkpoint(self, directory: Path) -> None:
         """Copy the store into a new directory, and make the original durable. A crash invalidates the copy."""
 
     def close(self) -> None:
         """Close the store, after waiting for a running `flush` or `reclaim_space` step."""
+
+
+def close_discarded_store(store: KeyValueStore) -> None:
+    """Close a store whose data is no longer needed. Closing a corrupt store can fail, which then does no harm."""
+    with suppress(EngineError):
+        store.close()
 
 
 def prefix_end(prefix: bytes) -> bytes:

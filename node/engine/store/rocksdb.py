@@ -226,13 +226,18 @@ def _options(cache_bytes: int, table: int = _MAX_TABLE_BYTES) -> rocksdict.Optio
     return options
 
 
+def _error_type(error: Exception, default: type[EngineError]) -> type[EngineError]:
+    """After a compaction has found corrupt data, RocksDB fails every write with that error."""
+    return EngineError if str(error).startswith("Corruption:") else default
+
+
 @contextmanager
 def _translate_errors(action: str, failure: type[EngineError] = EngineError) -> Iterator[None]:
     """Convert the plain Exception instances that rocksdict raises into `failure`."""
     try:
         yield
     except Exception as error:
-        raise failure(f"cannot {action} the database: {error}") from error
+        raise _error_type(error, failure)(f"cannot {action} the database: {error}") from error
 
 
 def _explain_open_failure(directory: Path, error: Exception) -> EngineError:
@@ -251,13 +256,24 @@ class RocksStore:
 
     Methods raise EngineError if RocksDB cannot open, read or write the database. They raise the subclass
     EngineWriteError if the data is intact, such as when the disk is full.
+
+    Without `compacts`, the store opens with its compactions paused. `has_direct_reads` bypasses the page cache.
     """
 
-    def __init__(self, directory: Path, cache_bytes: int = CACHE_BYTES) -> None:
+    def __init__(
+        self,
+        directory: Path,
+        cache_bytes: int = CACHE_BYTES,
+        *,
+        compacts: bool = True,
+        has_direct_reads: bool = False,
+    ) -> None:
         register_open()
         try:
             table = table_bytes(shutil.disk_usage(directory if directory.exists() else directory.parent).total)
             options = _options(cache_bytes, table)
+            options.set_disable_auto_compactions(not compacts)
+            options.set_use_direct_reads(has_direct_reads)
             # Pass the column family explicitly. Otherwise the options saved when the database was created would
             # apply.
             self._db = rocksdict.Rdict(_unique_path(directory), options, column_families={"default": options})
@@ -270,6 +286,7 @@ class RocksStore:
         self.blob_files = LinkedBlobFiles(directory)
         self._directory = directory
         self._table_bytes = table
+        self._are_compactions_paused = not compacts
         self._closed = self._is_abandoned = False
         self._bytes_since_stall_check = (
             _STALL_CHECK_INTERVAL_BYTES  # Starts at the limit, to force an initial check.
@@ -357,7 +374,7 @@ class RocksStore:
             self._db.write(batch, self._write_options)
         # `_translate_errors` is inlined here, because it would cost more than the write.
         except Exception as error:
-            raise EngineWriteError(f"cannot write the database: {error}") from error
+            raise _error_type(error, EngineWriteError)(f"cannot write the database: {error}") from error
         self._cursors = []
 
     @property
@@ -413,6 +430,13 @@ class RocksStore:
             if missing_bytes is None:
                 return
             yield missing_bytes
+
+    def pause_compactions(self, is_paused: bool) -> None:
+        if is_paused != self._are_compactions_paused:
+            self._are_compactions_paused = is_paused
+            # The option takes effect even if RocksDB cannot save it in its OPTIONS file, which nothing reads.
+            with suppress(Exception):
+                self._db.set_options({"disable_auto_compactions": str(is_paused).lower()})
 
     def checkpoint(self, directory: Path) -> None:
         """Create a RocksDB checkpoint in `directory`.
@@ -565,14 +589,14 @@ def open_meta_reader(directory: Path) -> Iterator[Callable[[bytes], bytes | None
         yield get_meta
 
 
-def open_store(directory: Path, cache_bytes: int = CACHE_BYTES) -> RocksStore:
+def open_store(directory: Path, cache_bytes: int = CACHE_BYTES, *, compacts: bool = True) -> RocksStore:
     """Open the store in `directory`, which is created if it is missing.
 
     Raises EngineError if the store cannot be opened, or has a format that this version does not support.
     """
     is_new = not (directory / "CURRENT").exists()
     check_format(directory)
-    store = RocksStore(directory, cache_bytes)
+    store = RocksStore(directory, cache_bytes, compacts=compacts)
     if is_new:
         create_format_file(directory)
     return store

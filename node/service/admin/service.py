@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
 import time
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Any, TypeVar
 
@@ -13,14 +12,10 @@ import grpc
 import grpc.aio
 from raftstorage.node.datadir.identity import NodeIdentity, is_valid_id
 from raftstorage.node.engine.catalog import DatabaseRow
-from raftstorage.node.engine.engine import Engine
-from raftstorage.node.engine.types import OperationInterrupted, PackedError
-from raftstorage.node.engine.verify import DatabaseScan
 from raftstorage.node.membership.join import CALL_TIMEOUT_SECONDS, identify
 from raftstorage.node.membership.members import MembershipManager, NoSuchMember
 from raftstorage.node.peers.clock import ClockReport
 from raftstorage.node.peers.handshake import is_dialable
-from raftstorage.node.process.stalls import record_work
 from raftstorage.node.raft.membership import MembershipError
 from raftstorage.node.raft.types import NotLeader, Role
 from raftstorage.node.replica.driver import Driver, LeadershipLost
@@ -30,6 +25,7 @@ from raftstorage.node.rpc.auth import CALLER, Caller
 from raftstorage.node.service.admin.applied_history import describe_applied_history
 from raftstorage.node.service.admin.catalog import CatalogAdmin
 from raftstorage.node.service.admin.errors import AdminError
+from raftstorage.node.service.admin.verifier import FileCheck, Verifier
 from raftstorage.node.service.storage import StorageService
 from raftstorage.node.service.tier import tier_status
 from raftstorage.node.service.writes.subscriptions import site_status, subscriber_statuses
@@ -41,12 +37,6 @@ from raftstorage.proto.raft_pb2 import Starts
 from raftstorage.proto.transport.errors import NotSent
 from raftstorage.proto.util.text import sanitize_text
 
-#: Verification works for SLICE_SECONDS at a time, then pauses for PAUSE_FACTOR times as long.
-SLICE_SECONDS = 0.001
-PAUSE_FACTOR = 3
-#: Interval between progress reports of a verification.
-REPORT_SECONDS = 0.5
-
 log = logging.getLogger(__name__)
 
 T = TypeVar("T")
@@ -56,88 +46,6 @@ INVITE_SECONDS = 60.0
 BARRIER_TIMEOUT_SECONDS = 2.0
 #: Maximum number of characters of an invalid address or a request that are quoted in a message.
 MAX_SHOWN_LENGTH = 100
-
-
-class Verifier:
-    """Reads a whole database in short time slices and reports corruption. Runs one verification at a time."""
-
-    def __init__(self) -> None:
-        self._busy = False
-
-    async def reports(self, engine: Engine, request: pb.VerifyRequest) -> AsyncIterator[pb.VerifyReport]:
-        """Verify the database and yield progress reports, the last of which has `done` set.
-
-        Raises AdminError if the verification cannot run or is interrupted.
-        """
-        if self._busy:
-            raise AdminError(
-                grpc.StatusCode.RESOURCE_EXHAUSTED,
-                "a verification is already running on this node; wait for it to finish",
-            )
-        self._busy = True
-        try:
-            verification = self._begin(engine, request)
-            try:
-                async for report in self._run(engine, verification):
-                    yield report
-            except OperationInterrupted:
-                raise AdminError(
-                    grpc.StatusCode.UNAVAILABLE,
-                    "the database was packed or replaced during the verification; start again",
-                ) from None
-        finally:
-            self._busy = False
-
-    def _begin(self, engine: Engine, request: pb.VerifyRequest) -> DatabaseScan:
-        tid = request.tid or engine.last_tid
-        if len(tid) != 8:
-            raise AdminError(grpc.StatusCode.INVALID_ARGUMENT, "a tid must have 8 bytes")
-        if tid > engine.last_tid:
-            raise AdminError(
-                grpc.StatusCode.UNAVAILABLE, f"this node only has transactions up to {engine.last_tid.hex()}"
-            )
-        if engine.pack.collect and not engine.pack.is_collected:
-            # Verification must wait until the pack has identified all garbage. Until then, nodes that have applied
-            # different entries of the pack see different objects.
-            raise AdminError(
-                grpc.StatusCode.UNAVAILABLE, "a pack is collecting garbage; try again when that phase has finished"
-            )
-        try:
-            return engine.start_verification(tid, request.references)
-        except PackedError as error:
-            raise AdminError(
-                grpc.StatusCode.FAILED_PRECONDITION, f"the database is packed to {error.packed_tid.hex()}"
-            ) from None
-
-    async def _run(self, engine: Engine, verification: DatabaseScan) -> AsyncIterator[pb.VerifyReport]:
-        more = True
-        reported = time.monotonic()
-        while more:
-            begun = now = time.perf_counter()
-            while more and now - begun < SLICE_SECONDS:
-                more = verification.step()
-                now = time.perf_counter()
-            record_work(begun, str, "a step of a verification")
-            if not more or time.monotonic() - reported >= REPORT_SECONDS:
-                reported = time.monotonic()
-                yield _report(verification, engine.approximate_size()[1], done=not more)
-            await asyncio.sleep(PAUSE_FACTOR * (now - begun))
-
-
-def _report(verification: DatabaseScan, objects: int, *, done: bool) -> pb.VerifyReport:
-    report = pb.VerifyReport(
-        tid=verification.tid,
-        packed=verification.packed_tid,
-        records=verification.records,
-        bytes=verification.bytes_read,
-        blobs=verification.blobs,
-        objects=objects,
-        problems=verification.problems,
-        digest=verification.digest,
-        done=done,
-    )
-    verification.problems.clear()
-    return report
 
 
 @dataclass(frozen=True)
@@ -163,7 +71,9 @@ class StatusSources:
         clock: How the node's clock compares with those of the other voters.
         upkeep: The settings and the state of the upkeep jobs.
         installation: How the node was installed, and the jobs that run elsewhere.
-        on_verified: Receives a verified database's number, the last report, and whether the caller is a tenant.
+        on_verified: Called after each verification by a caller without scoped roles.
+        check_files: Checks the node's disk during a verification. An embedded node has no such check.
+        integrity: The node's finding of corrupt data, and its repairs.
         zone: The node's zones, and why it leads outside the preferred zone.
         on_transfer_ordered: Receives the target of a leadership transfer, before the transfer starts.
     """
@@ -184,7 +94,9 @@ class StatusSources:
     certificate: Callable[[], pb.Validity | None] = lambda: None
     upkeep: Callable[[], pb.UpkeepStatus | None] = lambda: None
     installation: Callable[[], pb.Installation | None] = lambda: None
-    on_verified: Callable[[int, pb.VerifyReport, bool], None] = lambda number, report, is_tenant: None
+    on_verified: Callable[[], None] = lambda: None
+    check_files: FileCheck | None = None
+    integrity: Callable[[], pb.Integrity | None] = lambda: None
     zone: Callable[[], pb.ZoneStatus | None] = lambda: None
     on_transfer_ordered: Callable[[int], None] = lambda to_node: None
 
@@ -272,6 +184,7 @@ class AdminService(admin_pb2_grpc.AdminServicer):
             installation=None if caller.is_scoped else self._sources.installation(),
             zone=None if caller.is_scoped else self._sources.zone(),
             applied_history=None if caller.is_scoped else describe_applied_history(driver.databases),
+            integrity=None if caller.is_scoped else self._sources.integrity(),
             database=row.name,
             selected=None if request.databases else self._catalog.describe(row, caller),
             databases=self._catalog.describe_all(caller) if request.databases else (),
@@ -343,11 +256,13 @@ class AdminService(admin_pb2_grpc.AdminServicer):
         self, request: pb.VerifyRequest, context: Any
     ) -> AsyncGenerator[pb.VerifyReport, None]:
         row = await self._select(request.database, context)
+        engine, is_tenant = self._driver.databases.engines[row.number], CALLER.get().is_scoped
+        check = self._sources.check_files if not is_tenant and (request.checks_files or not row.number) else None
         try:
-            async for report in self._verifier.reports(self._driver.databases.engines[row.number], request):
+            async for report in self._verifier.reports(engine, request, check):
                 report.database = row.name
-                if report.done:
-                    self._sources.on_verified(row.number, report, CALLER.get().is_scoped)
+                if report.done and not is_tenant:
+                    self._sources.on_verified()
                 yield report
         except AdminError as error:
             await context.abort(error.code, str(error))

@@ -232,6 +232,29 @@ tests:
               summary: The disk of a is full, and the node rejects commits if it is the leader.
               runbook: docs/operations/alerts.md#raftstoragediskfull
 
+  - name: one node stays corrupt, and another repairs itself
+    interval: 1m
+    input_series:
+      - {series: 'raftstorage_node_corrupt{job="objects", instance="a"}', values: 1x10}
+      - {series: 'raftstorage_node_corrupt{job="objects", instance="b"}', values: 1x2 0x8}
+      - {series: 'raftstorage_node_recent_repairs{job="objects", instance="a"}', values: 3x10}
+      - {series: 'raftstorage_node_recent_repairs{job="objects", instance="b"}', values: 0x2 1x8}
+    alert_rule_test:
+      - alertname: RaftStorageDataCorrupt
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: {severity: critical, feature: core, job: objects, instance: a}
+            exp_annotations:
+              summary: The node a has corrupt data, and has not repaired it yet.
+              runbook: docs/operations/alerts.md#raftstoragedatacorrupt
+      - alertname: RaftStorageDataRepaired
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: {severity: warning, feature: core, job: objects, instance: b}
+            exp_annotations:
+              summary: The node b has repaired corrupt data, so its disk may be failing.
+              runbook: docs/operations/alerts.md#raftstoragedatarepaired
+
   - name: one of two databases is near its quota
     interval: 1m
     input_series:

@@ -20,7 +20,7 @@ from raftstorage.node.peers.snapshots import GrpcSnapshotSource
 from raftstorage.node.rpc import server as rpc
 from raftstorage.node.snapshots.install import current_database, remove_stale_databases, switch_database
 from raftstorage.node.snapshots.sender import ServeOptions
-from raftstorage.node.snapshots.types import SnapshotError, SnapshotUnavailable, SourceFailed
+from raftstorage.node.snapshots.types import SnapshotCorrupt, SnapshotError, SnapshotUnavailable, SourceFailed
 from raftstorage.proto import raft_pb2 as pb
 
 from tests.support.polling import until
@@ -171,8 +171,8 @@ def test_a_corrupt_database_is_data_loss(tmp_path: Path) -> None:
             pass
         os.truncate(server.database / "000000.sst", 1000)
 
-    failed = status_of(work, tmp_path)
-    assert failed.final and "DATA_LOSS" in str(failed)
+    with pytest.raises(SnapshotCorrupt, match="is truncated"):
+        status_of(work, tmp_path)
 
 
 def test_an_unavailable_snapshot_is_retryable(tmp_path: Path) -> None:

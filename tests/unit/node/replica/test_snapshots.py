@@ -170,7 +170,7 @@ class Source:
     async def _in_writer(self, work: Callable[[], None]) -> None:
         work()
 
-    async def fetch(self, source: int) -> FetchedSnapshot:
+    async def fetch(self, source: int, wanted: object) -> FetchedSnapshot:
         self.fetches.append((self.now, source))
         if isinstance(self.outcome, Exception):
             raise self.outcome

@@ -37,6 +37,9 @@ def full(*has_space: bool | None) -> Interval:
 
 SLOW, FAST = seen(0.6, 0.1, 0.05), seen(0.0, 0.05, 0.05)
 IDLE, JOB = replace(FAST, has_commits=False), replace(SLOW, is_job_running=True)
+CORRUPT = replace(FAST, is_corrupt=True, zone_notes={2: ZoneNote(), 3: ZoneNote()})
+TWO_CORRUPT = change(CORRUPT, 2, is_corrupt=True)
+ALL_CORRUPT = change(TWO_CORRUPT, 3, is_corrupt=True)
 
 #: One interval per second, and the target of each transfer by the second in which it happens.
 CASES: dict[str, tuple[list[Interval], dict[int, int]]] = {
@@ -68,6 +71,14 @@ CASES: dict[str, tuple[list[Interval], dict[int, int]]] = {
     "full during a job": ([replace(full(True), is_job_running=True)], {1: 2}),
     "full comes before slow": ([SLOW] * 9 + [replace(SLOW, is_disk_full=True)], {10: 2}),
     "full soon after slow": ([SLOW] * 10 + [full(True)], {10: 3, 11: 2}),
+    "corrupt: retries back off": ([CORRUPT] * 20, {1: 2, 3: 2, 7: 2, 15: 2}),
+    "corrupt: one voter is intact": ([TWO_CORRUPT], {1: 3}),
+    "corrupt: no voter is intact": ([ALL_CORRUPT] * 60, {}),
+    "corrupt: the intact voter is full": ([change(TWO_CORRUPT, 3, has_space=False)] * 60, {}),
+    "corrupt: the intact voter lags": ([change(TWO_CORRUPT, 3, is_current=False)] * 60, {}),
+    "corrupt: only a follower": ([replace(TWO_CORRUPT, is_corrupt=False)] * 60, {}),
+    "full: also to a corrupt voter": ([replace(ALL_CORRUPT, is_disk_full=True)], {1: 2}),
+    "slow: also to a corrupt voter": ([replace(ALL_CORRUPT, own_wait=0.6)] * 10, {10: 2}),
 }
 
 

@@ -12,9 +12,9 @@ from typing import Any
 
 import grpc
 import pytest
-from raftstorage.node.service.admin import service as admin
+from raftstorage.node.service.admin import verifier as admin
 from raftstorage.node.service.admin.errors import AdminError
-from raftstorage.node.service.admin.service import Verifier
+from raftstorage.node.service.admin.verifier import Verifier
 from raftstorage.proto import admin_pb2 as pb
 from raftstorage.proto import storage_pb2
 

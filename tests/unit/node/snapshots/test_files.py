@@ -6,11 +6,11 @@ import asyncio
 import os
 import random
 from pathlib import Path
+from unittest.mock import AsyncMock, MagicMock
 
 import pytest
 from raftstorage.node.snapshots.files import SystemSnapshotFiles, ThreadWorker, remove_tree
-from raftstorage.node.snapshots.sender import SnapshotCorrupt, stream_snapshot
-from raftstorage.proto import raft_pb2 as pb
+from raftstorage.node.snapshots.types import SnapshotCorrupt
 
 from tests.unit.node.snapshots.serving_node import MIB, ServingNode, served
 from tests.unit.node.snapshots.sources import run
@@ -55,13 +55,14 @@ def test_corrupt_table_is_detected_and_never_served_as_intact(tmp_path: Path) ->
             file.write(b"decay")
         # Bit rot does not change the modification time.
         os.utime(table, ns=(before.st_atime_ns, before.st_mtime_ns))
-        for _ in range(2):
-            seen: list[Path] = []
-            with pytest.raises(SnapshotCorrupt, match="no longer matches"):
-                async for _chunk in stream_snapshot(node.store, "2", pb.SnapshotRequest(), seen.append):
-                    pass
-            assert len(seen) == 1
-            node.index += 1000  # The next snapshot contains the same corrupt table.
+        node.index += 1000  # The next snapshot contains the same table.
+        node.store.guard = guard = MagicMock(is_corrupt=False, check=AsyncMock(return_value=""))
+        with pytest.raises(SnapshotCorrupt, match="no longer matches"):
+            await node.take()
+        assert "000001.sst is corrupt" in guard.report.call_args.args[0]
+        guard.is_corrupt, guard.is_needed.return_value = True, False
+        with pytest.raises(SnapshotCorrupt, match="has found corrupt data"):
+            await node.take()
 
     served(tmp_path, work, max_lag=10)
 

@@ -20,8 +20,8 @@ from tests.unit.node.snapshots.serving_node import MIB, ServingNode, served
 
 async def settle(node: ServingNode) -> None:
     """Wait until the store's background work has finished."""
-    while node.store._cleanup_tasks:
-        await asyncio.gather(*node.store._cleanup_tasks)
+    while node.store._tasks:
+        await asyncio.gather(*node.store._tasks)
 
 
 def suspend_expiry() -> AbstractContextManager[object]:

@@ -10,11 +10,10 @@ import pytest
 from raftstorage.node.options import NodeOptions
 from raftstorage.node.upkeep import job_monitor
 from raftstorage.node.upkeep.job_monitor import JobMonitor
-from raftstorage.proto.admin_pb2 import VerifyReport
 from raftstorage.proto.storage_pb2 import Subscription, TierState
 
 DAY = 86_400
-EARLY, LATE = b"0" * 8, b"1" * 8
+LATE = b"1" * 8
 
 
 class Mocks:
@@ -36,26 +35,16 @@ class Mocks:
         options = NodeOptions(1, directory, {1: "127.0.0.1:7441"}, separate_job=["verify=8d", "backup-try=8d"])
         self.monitor = JobMonitor(options, databases, lambda: self.now, lambda: True)
 
-    def verify(self, tid: bytes = LATE, digest: bytes = b"intact", is_tenant: bool = False) -> bool:
-        """Record a verification, and return whether the job fails afterwards."""
-        self.monitor.record_verification(0, VerifyReport(tid=tid, digest=digest), is_tenant)
-        return self.monitor.is_failing("verify")
-
 
 @pytest.fixture
 def mocks(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Mocks:
     return Mocks(tmp_path, monkeypatch)
 
 
-def test_only_an_operators_verification_counts_for_the_job(mocks: Mocks) -> None:
+def test_a_verification_is_late_until_the_next_one_has_run(mocks: Mocks) -> None:
     mocks.now += 9 * DAY
-    assert [mocks.verify(is_tenant=True), mocks.verify()] == [True, False]
-
-
-def test_corruption_is_reported_until_that_state_verifies_or_the_database_is_dropped(mocks: Mocks) -> None:
-    assert [mocks.verify(digest=b""), mocks.verify(EARLY), mocks.verify()] == [True, True, False]
-    assert mocks.verify(digest=b"")
-    mocks.rows.clear()
+    assert mocks.monitor.is_failing("verify")
+    mocks.monitor.record_verification()
     assert not mocks.monitor.is_failing("verify")
 
 

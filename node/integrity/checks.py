@@ -1,0 +1,153 @@
+"""Checks a copy of the databases, and the log, against the checksums that were stored with the data.
+
+A check has three outcomes: an empty `Damage`, a `Damage` with findings, and `CheckFailed`.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Iterable, Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+import google_crc32c
+from raftstorage.node.engine.databases import Databases
+from raftstorage.node.engine.schema import FileExtent, read_file_extent, unseal
+from raftstorage.node.engine.store.blob_files import SUFFIX, BlobFiles
+from raftstorage.node.engine.store.kv import ALL_FAMILIES, NAMED_FAMILIES, KeyValueStore
+from raftstorage.node.engine.types import EngineError, is_environment_error
+from raftstorage.node.wal import WalError
+from raftstorage.node.wal.check import SegmentState, check_segment
+
+#: The size of one read from a blob file, and the bytes that a check reads between two pauses.
+STEP_BYTES = 1 << 20
+
+
+class CheckFailed(Exception):
+    """The check has no result, for example for lack of memory or disk space. The data may be intact or not."""
+
+
+@dataclass(frozen=True, slots=True)
+class CheckRequest:
+    """What to check.
+
+    Attributes:
+        directory: A closed copy of the databases. The check does not change it.
+        index: The applied index that the copy must have.
+        scratch: A path at which the check may create a directory. The caller removes it.
+        is_thorough: Whether to also look for missing records and chunks, which takes several times as long.
+        original: For a check of the node itself, its active database, which has the copy's blob files.
+        segments: For a check of the node itself, its log.
+    """
+
+    directory: Path
+    index: int
+    scratch: Path
+    is_thorough: bool = False
+    original: Path | None = None
+    segments: tuple[SegmentState, ...] = ()
+
+
+@dataclass(slots=True)
+class Damage:
+    """The result of a check. Each text describes one finding of its kind, or is empty.
+
+    Attributes:
+        tables: Damage to RocksDB's own files, which a compaction must not read.
+        data: Other damage to the databases, such as in a linked blob file.
+        log: Damage to the log.
+        segment: The sequence number of the newest damaged segment of the log.
+        metadata: Damage to a file that identifies the node or its database. No peer has a copy of such a file.
+    """
+
+    tables: str = ""
+    data: str = ""
+    log: str = ""
+    segment: int = 0
+    metadata: str = ""
+
+    @property
+    def is_in_database(self) -> bool:
+        return bool(self.tables or self.data)
+
+    @property
+    def finding(self) -> str:
+        return self.tables or self.data or self.log or self.metadata
+
+
+#: Runs a check off the event loop. Raises CheckFailed.
+Checker = Callable[[CheckRequest], Awaitable[Damage]]
+
+
+def describe_damage(error: BaseException | str) -> str:
+    """Return the finding that an error proves. Raises CheckFailed if the error says nothing about the data."""
+    if is_environment_error(error):
+        raise CheckFailed(str(error))
+    return str(error)
+
+
+def check_databases(request: CheckRequest, open_copy: Callable[[], Databases], damage: Damage) -> Iterator[None]:
+    """Open the databases as a start would, read every value, and fill in `damage`. Yields where it may pause."""
+    try:
+        databases = open_copy()
+        if databases.applied_index != request.index:  # RocksDB takes a damaged manifest for a shorter one
+            raise EngineError(f"the database opens at entry {databases.applied_index} instead of {request.index}")
+        yield from _check_values(databases.shared.store, damage)
+        if request.is_thorough and not damage.data:
+            yield from _check_structure(databases, damage)
+    except EngineError as error:
+        damage.tables = describe_damage(error)
+
+
+def _check_values(store: KeyValueStore, damage: Damage) -> Iterator[None]:
+    """RocksDB verifies each block that the scan passes, so the scan continues after damage of another kind."""
+    step_bytes = 0
+    for family in ALL_FAMILIES:
+        has_extents = family in ("kept", NAMED_FAMILIES["kept"])
+        for key, sealed in store.scan(family, b""):
+            try:
+                if not has_extents:
+                    unseal(family, key, sealed)
+                elif not damage.data:
+                    yield from _check_extent(store.blob_files, read_file_extent(key, sealed))
+            except EngineError as error:
+                damage.data = damage.data or describe_damage(error)
+            if (step_bytes := step_bytes + len(sealed)) >= STEP_BYTES:
+                step_bytes = 0
+                yield
+
+
+def _check_extent(files: BlobFiles, extent: FileExtent) -> Iterator[None]:
+    name, crc, end = extent.file.hex(), 0, extent.offset + extent.length
+    for offset in range(extent.offset, end, STEP_BYTES):
+        try:
+            crc = google_crc32c.extend(crc, files.read(name, offset, min(STEP_BYTES, end - offset)))
+        except OSError as error:
+            raise EngineError(f"cannot read the blob file {name}{SUFFIX}: {error.strerror}") from error
+        yield
+    if crc != extent.crc32c:
+        raise EngineError(f"checksum mismatch in the blob file {name}{SUFFIX} at offset {extent.offset}")
+
+
+def _check_structure(databases: Databases, damage: Damage) -> Iterator[None]:
+    for engine in databases.engines.values():
+        scan = engine.start_verification(max(engine.last_tid, engine.packed_tid), references=False)
+        while scan.step() and not scan.corruption:
+            yield
+        if scan.corruption:
+            damage.data = describe_damage(scan.corruption)
+            return
+
+
+def check_segments(
+    segments: Iterable[SegmentState], read: Callable[[Path], bytes], damage: Damage
+) -> Iterator[None]:
+    """Read the segments, oldest first, and fill in `damage`. Yields where it may pause."""
+    for segment in segments:
+        try:
+            check_segment(segment, read(segment.path))
+        except WalError as error:
+            damage.log, damage.segment = str(error), segment.sequence
+        except OSError as error:
+            damage.log = describe_damage(f"cannot read the log segment {segment.path.name}: {error.strerror}")
+            damage.segment = segment.sequence
+        yield

@@ -1,0 +1,105 @@
+"""Checks a node's own files and the snapshots that it sends or receives, and updates its mark."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+from functools import partial
+from pathlib import Path
+
+from raftstorage.node.datadir.disk_space import DiskWatcher
+from raftstorage.node.engine.types import EngineError
+from raftstorage.node.integrity.checks import Checker, CheckFailed, CheckRequest, Damage, describe_damage
+from raftstorage.node.integrity.marker import CorruptionMarker
+from raftstorage.node.replica.driver import Driver
+from raftstorage.node.replica.snapshots import SnapshotInstaller, copy_after_flush
+from raftstorage.node.snapshots.install import InstallError, current_database
+from raftstorage.node.snapshots.sender import SnapshotStore
+from raftstorage.node.wal import Wal
+
+
+class Inspector:
+    """Runs checks with `checker`, in temporary directories of `snapshots`. Use it from the event loop.
+
+    Attributes:
+        lock: Held during a check of the node itself. Whoever deletes the database's blob files must hold it too.
+    """
+
+    def __init__(
+        self,
+        driver: Driver,
+        wal: Wal,
+        disk: DiskWatcher,
+        snapshots: SnapshotStore,
+        installer: SnapshotInstaller,
+        marker: CorruptionMarker,
+        checker: Checker,
+    ) -> None:
+        self._driver = driver
+        self._wal = wal
+        self._disk = disk
+        self._snapshots = snapshots
+        self._installer = installer
+        self._marker = marker
+        self._checker = checker
+        self.lock = asyncio.Lock()
+
+    async def check_snapshot(self, directory: Path, index: int, *, is_thorough: bool = False) -> str:
+        """Return what is corrupt in a closed snapshot, or "" if it is intact. Raises CheckFailed."""
+        async with self._snapshots.temporary_path() as scratch:
+            return (await self._checker(CheckRequest(directory, index, scratch, is_thorough))).finding
+
+    async def check_node(self) -> str:
+        """Return what is corrupt on this node, or "" if it is intact. Raises CheckFailed.
+
+        A finding marks the node. If the node is already marked, the check confirms or clears the mark.
+        """
+        marker, shared = self._marker, self._driver.databases.shared
+        async with self.lock:
+            with marker.hold_compactions():
+                store, version, was_marked = shared.store, marker.version, marker.is_set
+                damage = await self._find_damage(is_thorough=was_marked)
+                if store is not shared.store:
+                    raise CheckFailed("the database was replaced during the check")
+                if was_marked:
+                    await self.record_result(damage, version)
+                elif damage.finding:
+                    marker.report(damage.finding)
+        return damage.finding
+
+    async def record_result(self, damage: Damage, version: int) -> None:
+        """Confirm or clear the mark, given all damage as of the marker's `version`. Raises CheckFailed."""
+        if damage.finding:
+            self._marker.confirm(damage)
+            return
+        async with self._installer.lock:  # a node marks itself just before it installs a corrupt snapshot
+            try:
+                await self._marker.clear(version)
+            except OSError as error:
+                raise CheckFailed(f"cannot record the result: {error}") from error
+
+    async def _find_damage(self, *, is_thorough: bool) -> Damage:
+        snapshots, directory, gauge = self._snapshots, self._installer.directory, self._disk.gauge
+        if gauge.space.free < gauge.reserve // 2 + self._driver.databases.unflushed_bytes():
+            raise CheckFailed("the disk is too full")  # a failed flush would stop the node
+        try:
+            installed = await snapshots.worker.run(partial(current_database, directory, snapshots.files))
+        except (InstallError, OSError) as error:
+            finding = describe_damage(error)
+            return Damage(tables=finding, metadata=finding)  # nothing has shown that the tables are intact
+        async with snapshots.temporary_path() as copy, snapshots.temporary_path() as scratch:
+            failure, index = "", 0
+            try:
+                index = await copy_after_flush(self._driver, partial(self._copy_store, copy))
+            except (EngineError, OSError) as error:
+                failure = describe_damage(error)
+            original, segments = directory / installed.name, self._wal.list_segments()
+            if failure:
+                return Damage(tables=failure)
+            damage = await self._checker(CheckRequest(copy, index, scratch, is_thorough, original, segments))
+        return damage if self._wal.has_segment(damage.segment) else replace(damage, log="", segment=0)
+
+    def _copy_store(self, directory: Path) -> int:
+        """Copy the store without its blob files. Linking those of a large site would stall the event loop."""
+        self._driver.databases.shared.store.checkpoint(directory)
+        return self._driver.applied_index

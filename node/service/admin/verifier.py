@@ -1,0 +1,141 @@
+"""The node's side of `raftstorage verify`."""
+
+from __future__ import annotations
+
+import asyncio
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import suppress
+
+import grpc
+import grpc.aio
+from raftstorage.node.engine.engine import Engine
+from raftstorage.node.engine.types import EngineError, OperationInterrupted, PackedError
+from raftstorage.node.engine.verify import DatabaseScan
+from raftstorage.node.integrity.checks import CheckFailed
+from raftstorage.node.process.stalls import record_work
+from raftstorage.node.service.admin.errors import AdminError
+from raftstorage.proto import admin_pb2 as pb
+
+#: Verification works for SLICE_SECONDS at a time, then pauses for PAUSE_FACTOR times as long.
+SLICE_SECONDS = 0.001
+PAUSE_FACTOR = 3
+#: Interval between progress reports of a verification.
+REPORT_SECONDS = 0.5
+
+#: Returns what is corrupt on the node's disk, or "". Raises CheckFailed.
+FileCheck = Callable[[], Awaitable[str]]
+
+
+class Verifier:
+    """Reads a whole database in short time slices and reports corruption. Runs one verification at a time."""
+
+    def __init__(self) -> None:
+        self._busy = False
+
+    async def reports(
+        self, engine: Engine, request: pb.VerifyRequest, check_files: FileCheck | None = None
+    ) -> AsyncIterator[pb.VerifyReport]:
+        """Verify the database and yield progress reports, the last of which has `done` set.
+
+        The scan reads through the node's caches. If it finds no corrupt data, `check_files` reads the disk.
+
+        Raises AdminError if the verification cannot run or is interrupted.
+        """
+        if self._busy:
+            raise AdminError(
+                grpc.StatusCode.RESOURCE_EXHAUSTED,
+                "a verification is already running on this node; wait for it to finish",
+            )
+        self._busy = True
+        try:
+            verification, store = self._begin(engine, request), engine.state.shared.store
+            try:
+                async for report in self._run(engine, verification):
+                    yield report
+            except OperationInterrupted:
+                raise AdminError(
+                    grpc.StatusCode.UNAVAILABLE,
+                    "the database was packed or replaced during the verification; start again",
+                ) from None
+            finally:
+                # Reporting earlier would start a repair, which would interrupt the scan.
+                if verification.corruption and store is engine.state.shared.store:
+                    with suppress(EngineError):  # an embedded node has no mark
+                        engine.report_failed_read(EngineError(verification.corruption))
+            objects = engine.approximate_size()[1]
+            last = _report(verification, objects, done=True)
+            if check_files is not None and not verification.corruption:
+                check = asyncio.create_task(_add_file_check(last, check_files))
+                try:
+                    while not (await asyncio.wait([check], timeout=REPORT_SECONDS))[0]:
+                        yield _report(verification, objects, done=False)
+                finally:
+                    check.cancel()
+                    await asyncio.wait([check])
+                check.result()
+            yield last
+        finally:
+            self._busy = False
+
+    def _begin(self, engine: Engine, request: pb.VerifyRequest) -> DatabaseScan:
+        tid = request.tid or engine.last_tid
+        if len(tid) != 8:
+            raise AdminError(grpc.StatusCode.INVALID_ARGUMENT, "a tid must have 8 bytes")
+        if tid > engine.last_tid:
+            raise AdminError(
+                grpc.StatusCode.UNAVAILABLE, f"this node only has transactions up to {engine.last_tid.hex()}"
+            )
+        if engine.pack.collect and not engine.pack.is_collected:
+            # Verification must wait until the pack has identified all garbage. Until then, nodes that have applied
+            # different entries of the pack see different objects.
+            raise AdminError(
+                grpc.StatusCode.UNAVAILABLE, "a pack is collecting garbage; try again when that phase has finished"
+            )
+        try:
+            return engine.start_verification(tid, request.references)
+        except PackedError as error:
+            raise AdminError(
+                grpc.StatusCode.FAILED_PRECONDITION, f"the database is packed to {error.packed_tid.hex()}"
+            ) from None
+
+    async def _run(self, engine: Engine, verification: DatabaseScan) -> AsyncIterator[pb.VerifyReport]:
+        more = True
+        reported = time.monotonic()
+        while True:
+            begun = now = time.perf_counter()
+            while more and now - begun < SLICE_SECONDS:
+                more = verification.step()
+                now = time.perf_counter()
+            record_work(begun, str, "a step of a verification")
+            if not more:
+                return
+            if time.monotonic() - reported >= REPORT_SECONDS:
+                reported = time.monotonic()
+                yield _report(verification, engine.approximate_size()[1], done=False)
+            await asyncio.sleep(PAUSE_FACTOR * (now - begun))
+
+
+async def _add_file_check(report: pb.VerifyReport, check_files: FileCheck) -> None:
+    try:
+        if finding := await check_files():
+            report.problems.append(f"its files are corrupt: {finding}")
+            report.digest = b""
+    except CheckFailed as error:
+        report.warning = f"it could not check its files on disk: {error}"
+
+
+def _report(verification: DatabaseScan, objects: int, *, done: bool) -> pb.VerifyReport:
+    report = pb.VerifyReport(
+        tid=verification.tid,
+        packed=verification.packed_tid,
+        records=verification.records,
+        bytes=verification.bytes_read,
+        blobs=verification.blobs,
+        objects=objects,
+        problems=verification.problems,
+        digest=verification.digest,
+        done=done,
+    )
+    verification.problems.clear()
+    return report
