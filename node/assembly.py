@@ -32,6 +32,7 @@ from raftstorage.node.integrity.checks import Checker
 from raftstorage.node.integrity.inspector import Inspector
 from raftstorage.node.integrity.marker import CorruptionMarker
 from raftstorage.node.integrity.monitor import IntegrityMonitor
+from raftstorage.node.integrity.repair import Repairer
 from raftstorage.node.integrity.snapshot_guard import IncomingGuard, OutgoingGuard
 from raftstorage.node.membership.members import LeaderMaintenance, MembershipManager
 from raftstorage.node.monitoring.metrics import NodeMetrics
@@ -102,6 +103,7 @@ class Replication:
         retention_seconds: How long the log is retained for a silent follower.
         open_store: Opens a fetched snapshot with its compactions paused, because it may be corrupt.
         checker: Checks a copy of the databases for corrupt data.
+        open_databases: See `Repairer`.
         is_job_running: See `TransferWatcher`.
 
     See `Driver` and `SnapshotInstaller` for the other fields.
@@ -259,7 +261,10 @@ class NodeComponents:
         incoming = IncomingGuard(driver, snapshots, installer, marker, self.inspector, transfers)
         installer.choose, snapshots.guard = incoming.choose, OutgoingGuard(marker, self.inspector, transfers)
         driver.on_installed.append(snapshots.invalidate)
-        self.integrity = IntegrityMonitor(driver, wal, installer, transfers, marker, self.inspector)
+        self._repairer = Repairer(driver, wal, self.disk, installer, incoming, replication.open_databases)
+        self.integrity = IntegrityMonitor(
+            driver, wal, installer, transfers, marker, self.inspector, self._repairer
+        )
         self._reclaim_gate = ReclaimGate(self.inspector.lock, lambda: marker.is_set)
 
     def find_needed_index(self) -> int | None:
@@ -273,7 +278,7 @@ class NodeComponents:
         peers = self.driver.needed_index(
             self._replication.retention_seconds, lambda node: store.last_sent_index(receiver_name(node))
         )
-        needed = store.needed_index, peers
+        needed = store.needed_index, peers, self._repairer.needed_index
         return min((index for index in needed if index is not None), default=None)
 
     def add_storage(self, create_storage: Callable[..., Service], *, is_copy: bool) -> Service:

@@ -13,11 +13,13 @@ from raftstorage.node.diagnostics.problems import CORRUPTION_PAGE, format_proble
 from raftstorage.node.integrity.checks import CheckFailed
 from raftstorage.node.integrity.inspector import Inspector
 from raftstorage.node.integrity.marker import CorruptionMarker
+from raftstorage.node.integrity.repair import Repairer
 from raftstorage.node.raft.types import Role
 from raftstorage.node.replica.driver import Driver
 from raftstorage.node.replica.log_compaction import compact_log
 from raftstorage.node.replica.snapshots import SnapshotInstaller
 from raftstorage.node.replica.transfer_watcher import TransferWatcher
+from raftstorage.node.snapshots.types import SnapshotCorrupt, SnapshotError, SnapshotTooLarge
 from raftstorage.node.wal import Wal
 
 log = logging.getLogger(__name__)
@@ -88,6 +90,7 @@ class IntegrityMonitor:
         transfers: TransferWatcher,
         marker: CorruptionMarker,
         inspector: Inspector,
+        repairer: Repairer,
     ) -> None:
         self._driver = driver
         self._wal = wal
@@ -95,6 +98,7 @@ class IntegrityMonitor:
         self._transfers = transfers
         self._marker = marker
         self._inspector = inspector
+        self._repairer = repairer
         self._store_number = 0
         self._reset()
         driver.on_installed.append(self._on_installed)
@@ -136,6 +140,7 @@ class IntegrityMonitor:
                 await marker.try_to_save()
                 await self._check_if_due()
                 await self._drop_damaged_log()
+                await self._repair_if_due()
                 await asyncio.sleep(POLL_SECONDS)
             self._reset()
             await self._installer.discard_partial_snapshot()
@@ -203,3 +208,32 @@ class IntegrityMonitor:
 
     def _list_sources(self) -> frozenset[int]:
         return self._transfers.list_intact_peers() & self._driver.membership.ids
+
+    async def _repair_if_due(self) -> None:
+        sources = self._list_sources()
+        if not self._marker.is_database_corrupt or self._find_obstacle() or not self._repairs.is_due(sources):
+            return
+        for peer in sorted(sources, key=lambda node: (node == self._driver.leader, node)):  # spare the leader
+            try:
+                await self._repair_from(peer)
+                return
+            except SnapshotError as error:
+                log.warning("cannot repair the database from node %d: %s", peer, error)
+                situations = {SnapshotTooLarge: Situation.NO_SPACE, SnapshotCorrupt: Situation.NO_INTACT_PEER}
+                self._repair_state = situations.get(type(error), Situation.FAILED), f"from node {peer}: {error}"
+        lacks_space = self._repair_state[0] is Situation.NO_SPACE
+        self._repairs.record_attempt(sources, MAX_SPACE_RETRY_SECONDS if lacks_space else 0.0)
+
+    async def _repair_from(self, peer: int) -> None:
+        marker = self._marker
+
+        def on_switched() -> None:
+            log.warning("repaired the database from node %d", peer)
+            marker.record_repair()
+
+        async with self._installer.lock:
+            # A node that needs a Raft snapshot has no log to replay, and that snapshot will repair it.
+            if marker.is_database_corrupt and not self._installer.is_snapshot_needed:
+                self._repair_state = Situation.REPAIRING, ""
+                # The replay must begin after the damaged segments.
+                await self._repairer.repair(peer, self._wal.last_index_of(marker.damage.segment), on_switched)
