@@ -433,7 +433,12 @@ class SimClient:
             self.invalidations.hold(list(work.writes))
             try:
                 commit = self.replicas.commit(
-                    work.transaction_id, work.body, voted_at, self.commit_timeout, defers=self._catches_up
+                    work.transaction_id,
+                    work.body,
+                    voted_at,
+                    self.commit_timeout,
+                    defers=self._catches_up,
+                    space_timeout=APPLICATION_SPACE_TIMEOUT_SECONDS,
                 )
                 event, address = await self.run_flow(commit, epoch=self._transaction_epoch)
             except BaseException:
