@@ -50,7 +50,8 @@ class StorageBusy(ClientDisconnected):
 class StorageFull(ClusterError):
     """The leader or a majority of nodes was low on disk space until the deadline. Nothing was changed.
 
-    Reads still work. Retry the transaction after freeing disk space.
+    If no other node can take over, an application's write waits only about two seconds. Reads still work. Retry
+    the transaction after freeing disk space.
     """
 
 
