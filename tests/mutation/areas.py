@@ -189,7 +189,7 @@ SAFETY_AREAS = (
             node/snapshots/staging node/peers/snapshots""",
             "node/snapshots node/peers/test_snapshots* node/replica/test_snapshots",
         ),
-        Group("node/integrity node/datadir/integrity_record node/wal/check", "node/integrity"),
+        Group("node/integrity node/datadir/integrity_record", "node/integrity"),
         Group(
             """node/datadir/clone_detection node/datadir/force_new_cluster node/datadir/identity
             node/datadir/startup node/datadir/commit_hint node/datadir/log_check node/datadir/segment_record""",
