@@ -87,6 +87,7 @@ class Committer:
         self.is_read_only = read_only
         self.read_only_reason: tuple[str, ...] = ()
         self._commit_lock = threading.Lock()
+        self._queued_since: list[float] = []  # when each thread that waits for the lock began to wait
         self._phase: Phase | None = None
         self._owner: threading.Thread | None = None  # the thread that began `_phase`
         self._lock_number = 0  # orders the commit locks of one thread
@@ -111,6 +112,7 @@ class Committer:
     def detach_after_fork(self) -> None:
         """Forget the transaction that the parent process is committing."""
         self._commit_lock, self._phase, self._suspended = threading.Lock(), None, {}
+        self._queued_since = []
 
     def begin(self, transaction: Any, tid: bytes | None, status: str | bytes) -> None:
         """Begin a two-phase commit."""
@@ -141,8 +143,11 @@ class Committer:
         try:
             taken.extend(map(self._commit_lock.acquire, (False,)))
             if not taken[0]:
-                started = time.monotonic()
-                taken.extend(map(self._commit_lock.acquire, (True,)))
+                self._queued_since.append(started := time.monotonic())
+                try:
+                    taken.extend(map(self._commit_lock.acquire, (True,)))
+                finally:
+                    self._queued_since.remove(started)
                 waited = time.monotonic() - started
                 if waited > LEADER_CHECK_SECONDS:  # the threads ahead may have been waiting for a missing leader
                     self._require_leader(waited)
@@ -157,7 +162,9 @@ class Committer:
             active.committing_since = now = time.monotonic()
             active.began_at = vars(self.thread_state).pop("began_at", now)
             self._owner, self._lock_number = threading.current_thread(), next(_lock_order)
-            # The threads ahead may have been waiting for disk space, and these waits must not add up.
+            # The threads' waits for disk space must not add up. The lock is not fair, so the longest wait counts.
+            if self._queued_since:
+                waited = max(waited, now - min(self._queued_since, default=now))
             self._storage.cluster.space_timeout = math.inf if tid else APPLICATION_SPACE_TIMEOUT_SECONDS - waited
             self._phase = active
         except BaseException:
