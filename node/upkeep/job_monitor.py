@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Callable, Iterator
 
 from raftstorage.node.diagnostics.backups import is_saved_by_job
@@ -13,6 +12,7 @@ from raftstorage.node.engine.databases import Databases
 from raftstorage.node.options import NodeOptions
 from raftstorage.node.service.initial_restore import find_restore_refusal
 from raftstorage.node.upkeep.facts import list_unpacked
+from raftstorage.node.upkeep.job_timers import JobTimers
 from raftstorage.proto.settings.upkeep import BACKUP_TRY, OFFLOAD, PACK, RESTORE, VERIFY, parse_separate_jobs
 from raftstorage.proto.util.text import format_duration
 
@@ -23,7 +23,7 @@ PACK_CHECK_SECONDS = 300.0
 class JobMonitor:
     """Watches the offloader, verifications, the initial restore, and the separate pack and test restore.
 
-    A verification leaves no record in the log, so the node forgets verifications when it restarts. `now` returns
+    A verification leaves no record in the log, so each node keeps its own timer for that job. `now` returns
     the cluster's time. `is_failing` is thread-safe; everything else needs the event loop.
     """
 
@@ -36,7 +36,9 @@ class JobMonitor:
         self._databases = databases
         self._now = now
         self._is_leader = is_leader
-        self._started_at = self._verified_at = time.monotonic()
+        self._timers = JobTimers(options.directory, self._ages.keys() & {VERIFY, BACKUP_TRY}, now)
+        if set(self._list_test_restore_times()) != {0}:  # no backup is waiting for its first test restore
+            self._timers.reset(BACKUP_TRY)
         self._unpacked: list[str] = []
 
     async def run(self) -> None:
@@ -55,7 +57,7 @@ class JobMonitor:
         return self._unpacked
 
     def record_verification(self) -> None:
-        self._verified_at = time.monotonic()
+        self._timers.reset(VERIFY)
 
     def is_failing(self, job: str) -> bool:
         tier = self._databases.default.tier.cluster_state
@@ -88,17 +90,20 @@ class JobMonitor:
     def _is_late(self, job: str) -> bool:
         if job not in (VERIFY, BACKUP_TRY) or job not in self._ages:
             return False
-        waited = time.monotonic() - self._verified_at if job == VERIFY else self._find_test_restore_age()
+        waited = self._timers.read_seconds(job) if job == VERIFY else self._find_test_restore_age()
         return waited > self._ages[job]
 
     def _find_test_restore_age(self) -> float:
-        """Return the seconds since the last test restore or else the node's start, or 0 if no backup has data."""
-        times = [
+        """Return the seconds since the last test restore or else on its timer, or 0 if no backup has data."""
+        if not (times := self._list_test_restore_times()):
+            return 0.0
+        return self._now() - max(times) if any(times) else self._timers.read_seconds(BACKUP_TRY)
+
+    def _list_test_restore_times(self) -> list[float]:
+        """Return the time of the last test restore, or 0, for each backup that has data."""
+        return [
             each.tried / 1000
             for engine in list(self._databases.engines.values())
             for each in list(engine.subscriptions.by_name.values())
             if any(each.tid) and is_saved_by_job([each], engine.last_tid)
         ]
-        if not times:
-            return 0.0
-        return self._now() - max(times) if any(times) else time.monotonic() - self._started_at

@@ -5,7 +5,9 @@ from __future__ import annotations
 import random
 from contextlib import closing
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import pytest
 import ZODB
@@ -18,6 +20,7 @@ from raftstorage.node.engine.blob_data.linked_files import LinkedFiles
 from raftstorage.node.node import Node
 from raftstorage.node.replica import db_compaction
 from raftstorage.node.replica.log_compaction import LogCompactor
+from raftstorage.node.upkeep import job_monitor, job_timers
 from raftstorage.ops.admin.status_json import as_json
 from ZODB.blob import Blob
 
@@ -50,8 +53,14 @@ async def finish_background_work(node: Node) -> None:
 def run_site(directory: Path, *, restarts: bool) -> tuple[int, list[Any]]:
     """Return the final size of the database's files, and each day's status."""
     reports = []
-    with start_nodes(directory) as nodes:
+    clock = mock.Mock(return_value=0)  # for the timer of a verification job that never runs
+    with (
+        mock.patch.object(job_timers, "time", SimpleNamespace(monotonic=clock)),
+        mock.patch.object(job_monitor, "JobTimers", lambda path, jobs, _: job_timers.JobTimers(path, jobs, clock)),
+        start_nodes(directory, separate_job=["verify=8d"]) as nodes,
+    ):
         for day in range(DAYS):
+            clock.return_value += 86_400
             edit(nodes.addresses, directory / "blobs", day)
             nodes.run(finish_background_work(nodes.nodes[1]))
             if restarts:
@@ -75,3 +84,4 @@ def test_daily_restarts_change_neither_disk_use_nor_status(
     restarted_bytes, restarted_reports = run_site(tmp_path / "restarted", restarts=True)
     assert abs(restarted_bytes - steady_bytes) < CLEANUP_THRESHOLD * SEGMENT_BYTES
     assert restarted_reports == steady_reports
+    assert [health for health, *_ in steady_reports] == ["healthy"] * 8 + ["degraded"] * 4

@@ -8,7 +8,7 @@ from typing import Any
 
 import pytest
 from raftstorage.node.options import NodeOptions
-from raftstorage.node.upkeep import job_monitor
+from raftstorage.node.upkeep import job_timers
 from raftstorage.node.upkeep.job_monitor import JobMonitor
 from raftstorage.proto.storage_pb2 import Subscription, TierState
 
@@ -21,7 +21,7 @@ class Mocks:
 
     def __init__(self, directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         self.now = 100 * DAY
-        monkeypatch.setattr(job_monitor, "time", SimpleNamespace(monotonic=lambda: self.now))
+        monkeypatch.setattr(job_timers, "time", SimpleNamespace(monotonic=lambda: self.now))
         self.backup = Subscription(name="backup", tid=LATE, interval=3600)
         engine = SimpleNamespace(
             last_tid=LATE,
@@ -29,11 +29,15 @@ class Mocks:
             tier=SimpleNamespace(cluster_state=TierState()),
         )
         self.rows = {0: SimpleNamespace(name="shop")}
-        databases: Any = SimpleNamespace(
+        self._databases: Any = SimpleNamespace(
             default=engine, engines={0: engine}, catalog=SimpleNamespace(rows=self.rows)
         )
-        options = NodeOptions(1, directory, {1: "127.0.0.1:7441"}, separate_job=["verify=8d", "backup-try=8d"])
-        self.monitor = JobMonitor(options, databases, lambda: self.now, lambda: True)
+        self._directory = directory
+        self.start()
+
+    def start(self, jobs: tuple[str, ...] = ("verify=8d", "backup-try=8d")) -> None:
+        options = NodeOptions(1, self._directory, {1: "127.0.0.1:7441"}, separate_job=list(jobs))
+        self.monitor = JobMonitor(options, self._databases, lambda: self.now, lambda: True)
 
 
 @pytest.fixture
@@ -57,3 +61,37 @@ def test_when_a_test_restore_is_late(
     mocks.now += uptime_days * DAY
     mocks.backup.tried = 0 if tried_days_ago is None else (mocks.now - tried_days_ago * DAY) * 1000
     assert mocks.monitor.is_failing("backup-try") == is_late
+
+
+@pytest.mark.parametrize(
+    ("event", "late_jobs"),
+    [
+        ("nothing", ["verify", "backup-try"]),
+        ("verification", ["backup-try"]),
+        ("start before the first backup", ["verify"]),
+        ("start without the option", []),
+        ("torn file", []),
+    ],
+)
+def test_daily_restarts_hide_no_late_job(mocks: Mocks, tmp_path: Path, event: str, late_jobs: list[str]) -> None:
+    for day in range(9):
+        mocks.now += DAY
+        mocks.backup.tid = LATE
+        match event if day == 4 else "nothing":
+            case "verification":
+                mocks.monitor.record_verification()
+            case "start before the first backup":
+                mocks.backup.tid = b""
+            case "start without the option":
+                mocks.start(())
+            case "torn file":
+                (tmp_path / "job-timers").write_bytes(bytes(20))
+        mocks.start()
+    assert list(filter(mocks.monitor.is_failing, ["verify", "backup-try"])) == late_jobs
+
+
+def test_a_clock_that_was_ahead_postpones_no_warning(mocks: Mocks) -> None:
+    for days in (-50, 9):
+        mocks.now += days * DAY
+        mocks.start()
+    assert mocks.monitor.is_failing("verify")
