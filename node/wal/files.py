@@ -97,7 +97,11 @@ class SystemFiles:
         return os.open(path, os.O_RDWR | os.O_CLOEXEC)
 
     def read_all(self, path: Path) -> bytes:
-        return path.read_bytes()
+        try:
+            return path.read_bytes()
+        except OSError as error:
+            error.filename = str(path)  # unlike `open`, a failed read does not name the file
+            raise
 
     def read(self, descriptor: int, length: int, offset: int) -> bytes:
         return os.pread(descriptor, length, offset)
