@@ -257,7 +257,9 @@ class NodeComponents:
     def _add_integrity(self, replication: Replication) -> None:
         driver, wal, marker = self.driver, self._durable.wal, self.marker
         snapshots, installer, transfers = self.snapshots, self.installer, self.transfers
-        self.inspector = Inspector(driver, wal, self.disk, snapshots, installer, marker, replication.checker)
+        self.inspector = Inspector(
+            driver, wal, self.disk, snapshots, installer, marker, replication.checker, self._identity
+        )
         incoming = IncomingGuard(driver, snapshots, installer, marker, self.inspector, transfers)
         installer.choose, snapshots.guard = incoming.choose, OutgoingGuard(marker, self.inspector, transfers)
         driver.on_installed.append(snapshots.invalidate)

@@ -361,19 +361,7 @@ class NodeDirectory:
             return None
         except OSError as error:
             raise DirectoryError(f"{file} cannot be read: {error.strerror or error}") from error
-        try:
-            content = json.loads(text)
-            version = content["format"]
-        except (ValueError, KeyError, TypeError) as error:
-            raise DirectoryError(f"{file} is not a valid node identity file: {error!r}") from error
-        if version not in (1, FORMAT):
-            raise DirectoryError(
-                f"{file} has directory format {version}, but this software supports formats up to {FORMAT}"
-            )
-        try:
-            return _parse(content, version)
-        except (ValueError, KeyError, TypeError, AttributeError) as error:
-            raise DirectoryError(f"{file} is not a valid node identity file: {error!r}") from error
+        return parse_metadata(file, text)
 
     def close(self) -> None:
         # Release the log first: a process that waits for the lock file locks the log immediately afterwards.
@@ -396,6 +384,23 @@ def acquire_lock(file: int, timeout: float = 0.0) -> None:
             time.sleep(LOCK_POLL_SECONDS)  # poll, because flock has no timeout
         else:
             return
+
+
+def parse_metadata(file: Path, text: bytes) -> NodeMetadata:
+    """Parse the contents of a `node.json`. Raises DirectoryError if they are invalid."""
+    try:
+        content = json.loads(text)
+        version = content["format"]
+    except (ValueError, KeyError, TypeError) as error:
+        raise DirectoryError(f"{file} is not a valid node identity file: {error!r}") from error
+    if version not in (1, FORMAT):
+        raise DirectoryError(
+            f"{file} has directory format {version}, but this software supports formats up to {FORMAT}"
+        )
+    try:
+        return _parse(content, version)
+    except (ValueError, KeyError, TypeError, AttributeError) as error:
+        raise DirectoryError(f"{file} is not a valid node identity file: {error!r}") from error
 
 
 def _parse(content: dict[str, Any], version: int) -> NodeMetadata:

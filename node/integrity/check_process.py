@@ -22,6 +22,7 @@ from dataclasses import asdict
 from functools import partial
 from pathlib import Path
 
+from raftstorage.node.datadir.identity import DirectoryError, NodeIdentity, parse_metadata
 from raftstorage.node.engine.databases import Databases
 from raftstorage.node.engine.store.blob_files import SUFFIX, LinkedBlobFiles
 from raftstorage.node.engine.store.kv import close_discarded_store
@@ -84,7 +85,7 @@ def check_files(request: CheckRequest) -> Damage:
                 time.sleep(min(seconds, MAX_PAUSE_SECONDS))
                 began = time.monotonic()
     if request.original is not None:
-        _check_startup_files(request.original, damage)
+        _check_startup_files(request.original, request.identity, damage)
     # The finding must name files that still exist when an operator reads it.
     damage.tables = damage.tables.replace(str(request.scratch), str(request.original or request.directory))
     return damage
@@ -140,7 +141,7 @@ def _allows_direct_reads(path: Path) -> bool:
     return True
 
 
-def _check_startup_files(database: Path, damage: Damage) -> None:
+def _check_startup_files(database: Path, identity: NodeIdentity | None, damage: Damage) -> None:
     """Check the small files that a start reads, and that a checkpoint does not copy."""
     try:
         if not any(
@@ -150,10 +151,14 @@ def _check_startup_files(database: Path, damage: Damage) -> None:
             damage.data = damage.data or f"{database / 'CURRENT'} does not name a manifest"
     except OSError as error:
         damage.data = damage.data or describe_damage(f"cannot read {database / 'CURRENT'}: {error.strerror}")
+    file = database.parent / "node.json"
     try:
-        json.loads(_read_file(database.parent / "node.json"))
-    except (OSError, ValueError) as error:
-        damage.metadata = describe_damage(f"cannot read {database.parent / 'node.json'}: {error}")
+        if parse_metadata(file, _read_file(file)).identity != identity:
+            damage.metadata = f"{file} no longer has this node's identity"
+    except DirectoryError as error:
+        damage.metadata = str(error)
+    except OSError as error:
+        damage.metadata = describe_damage(f"cannot read {file}: {error}")
 
 
 def _exit_with_parent(parent: int) -> None:

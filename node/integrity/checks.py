@@ -10,6 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import google_crc32c
+from raftstorage.node.datadir.identity import NodeIdentity
 from raftstorage.node.engine.databases import Databases
 from raftstorage.node.engine.schema import FileExtent, read_file_extent, unseal
 from raftstorage.node.engine.store.blob_files import SUFFIX, BlobFiles
@@ -37,6 +38,7 @@ class CheckRequest:
         is_thorough: Whether to also look for missing records and chunks, which takes several times as long.
         original: For a check of the node itself, its active database, which has the copy's blob files.
         segments: For a check of the node itself, its log.
+        identity: For a check of the node itself, what its `node.json` must say. That file has no checksum.
     """
 
     directory: Path
@@ -45,6 +47,7 @@ class CheckRequest:
     is_thorough: bool = False
     original: Path | None = None
     segments: tuple[SegmentState, ...] = ()
+    identity: NodeIdentity | None = None
 
 
 @dataclass(slots=True)

@@ -8,6 +8,7 @@ from functools import partial
 from pathlib import Path
 
 from raftstorage.node.datadir.disk_space import DiskWatcher
+from raftstorage.node.datadir.identity import NodeIdentity
 from raftstorage.node.engine.types import EngineError
 from raftstorage.node.integrity.checks import Checker, CheckFailed, CheckRequest, Damage, describe_damage
 from raftstorage.node.integrity.marker import CorruptionMarker
@@ -34,6 +35,7 @@ class Inspector:
         installer: SnapshotInstaller,
         marker: CorruptionMarker,
         checker: Checker,
+        identity: NodeIdentity,
     ) -> None:
         self._driver = driver
         self._wal = wal
@@ -42,6 +44,7 @@ class Inspector:
         self._installer = installer
         self._marker = marker
         self._checker = checker
+        self._identity = identity
         self.lock = asyncio.Lock()
 
     async def check_snapshot(self, directory: Path, index: int, *, is_thorough: bool = False) -> str:
@@ -96,7 +99,9 @@ class Inspector:
             original, segments = directory / installed.name, self._wal.list_segments()
             if failure:
                 return Damage(tables=failure)
-            damage = await self._checker(CheckRequest(copy, index, scratch, is_thorough, original, segments))
+            damage = await self._checker(
+                CheckRequest(copy, index, scratch, is_thorough, original, segments, self._identity)
+            )
         return damage if self._wal.has_segment(damage.segment) else replace(damage, log="", segment=0)
 
     def _copy_store(self, directory: Path) -> int:

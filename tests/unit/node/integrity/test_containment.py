@@ -1,6 +1,7 @@
 """A single node with corrupt data serves everything else, and reports the finding until the data is intact."""
 
 import errno
+import json
 import os
 from pathlib import Path
 from unittest.mock import Mock
@@ -81,6 +82,15 @@ def test_verify_finds_damage_that_the_running_node_does_not_read(site, pattern, 
     HARMS[harm](max(site.directory(1).glob(pattern)))
     report = site.verify(1)
     assert report.problems and not report.digest and site.finding(1)
+
+
+@pytest.mark.parametrize(
+    "change", [{"format": 3}, {"node_id": 3}, {"cluster_id": "0" * 32}, {"instance": "0" * 32}]
+)
+def test_verify_finds_a_changed_identity_that_is_still_valid_json(site, change):
+    file = site.directory(1) / "node.json"
+    file.write_text(json.dumps(json.loads(file.read_text()) | change))
+    assert site.verify(1).problems and "node.json" in site.finding(1)
 
 
 @pytest.mark.parametrize("harm", ["flip", "delete"])
