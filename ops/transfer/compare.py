@@ -17,7 +17,8 @@ from raftstorage.ops.inspection.pickle_reader import summarize
 from raftstorage.ops.oid_map import OidMap
 
 from .datafs_reader import Progress, ignore_progress
-from .endpoints import METADATA_FIELDS, Endpoint, last_records, transaction_metadata
+from .endpoints import Endpoint
+from .transactions import METADATA_FIELDS, last_records, transaction_metadata
 
 _BLOCK_BYTES = 1 << 20
 
@@ -224,7 +225,7 @@ class _Comparison:
         self._counts = Counts()
         self._missing_left = MissingRecords(left, right.endpoint.name, progress)
         self._missing_right = MissingRecords(right, left.endpoint.name, progress)
-        self._metadata = left.endpoint.keeps_history and right.endpoint.keeps_history
+        self._metadata = left.endpoint.kind.keeps_history and right.endpoint.kind.keeps_history
 
     def run(self) -> Counts:
         left, right, counts = self._left, self._right, self._counts

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator
-from contextlib import AbstractContextManager, contextmanager
+from contextlib import contextmanager
 from pathlib import Path
 
 from raftstorage.ops.output.errors import CommandError
@@ -15,18 +15,20 @@ from zc.lockfile import LockError, LockFile
 from ZODB.FileStorage import FileStorage, packed_version
 
 from .blob_directory import prepare_blob_directory, remove_staged_blobs
-from .datafs_reader import DataFile, Progress, ignore_progress
-from .endpoints import Target, is_data_file, open_other_target
+from .datafs_reader import DataFile, NotADataFile, Progress, ignore_progress
 from .filestorage import has_data, lock_error, require_intact
+from .kinds import identify_storage
 from .receipt import ReceiptFile
+from .targets import Target
 
 
-def open_target(
-    text: str, blob_dir: Path | None = None, wait_timeout: float | None = None
-) -> AbstractContextManager[Target]:
-    """Open the export target that `text` names: a URI, a ZConfig file, or the path of a Data.fs."""
-    other = open_other_target(text, blob_dir, wait_timeout)
-    return open_datafs_target(Path(text), blob_dir) if other is None else other
+def is_data_file(path: Path) -> bool:
+    """Return whether the file is a Data.fs. An empty file counts as a Data.fs."""
+    try:
+        DataFile(path).close()
+    except NotADataFile:
+        return path.stat().st_size == 0
+    return True
 
 
 @contextmanager
@@ -109,7 +111,7 @@ def _prepare_existing(path: Path) -> None:
 class _FileTarget(Target):
     def __init__(self, path: Path, storage: FileStorage) -> None:
         self._path = path
-        super().__init__(str(path), storage)
+        super().__init__(str(path), identify_storage(storage))
         self.receipt_file = ReceiptFile(path)
 
     def end_offset(self) -> int:

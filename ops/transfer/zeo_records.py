@@ -26,7 +26,8 @@ from ZODB.POSException import POSKeyError
 from ZODB.TimeStamp import TimeStamp
 from ZODB.utils import p64, u64
 
-from .endpoints import Endpoint, TransactionProxy, list_demo_layers
+from .endpoints import Endpoint
+from .transactions import TransactionProxy
 
 PLAIN_PATH_ADVICE = (
     "If its Data.fs is corrupt, import that file by its plain path, which skips and reports the damage"
@@ -76,7 +77,7 @@ def require_all_records(
     unchecked = ""
     if (client := find_zeo_client(endpoint.storage)) is None:
         yield from transactions
-        if any(find_zeo_client(each) is not None for each in list_demo_layers(endpoint.storage)):
+        if any(find_zeo_client(each.storage) is not None for each in endpoint.kind.layers):
             unchecked = "records to the DemoStorage"
     else:
         check, count = _RecordCheck(endpoint, client, start), 0

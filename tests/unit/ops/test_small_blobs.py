@@ -16,9 +16,9 @@ from raftstorage.node.engine.blob_data.blobs import Blobs
 from raftstorage.node.service.reads import handlers
 from raftstorage.node.service.tier import TierHandlers
 from raftstorage.ops.backups.writer import back_up
-from raftstorage.ops.transfer.copy import copy
-from raftstorage.ops.transfer.datafs_writer import open_target
-from raftstorage.ops.transfer.endpoints import ClusterEndpoint
+from raftstorage.ops.transfer.clusters import ClusterEndpoint
+from raftstorage.ops.transfer.exporter import export_database
+from raftstorage.ops.transfer.opening import open_target
 from raftstorage.proto.tids import Z64
 from ZODB.blob import Blob
 
@@ -79,7 +79,7 @@ def test_an_export_downloads_no_blob_that_a_page_has_brought(db, downloads, tmp_
         else open_target(str(tmp_path / "Data.fs"), tmp_path / "exported") as endpoint,
     ):
         downloads.clear()  # opening an endpoint probes for blob support
-        assert copy(source, endpoint).copied.blobs == len(CONTENTS)
+        assert export_database(source, endpoint).copied.blobs == len(CONTENTS)
     assert not downloads
 
 

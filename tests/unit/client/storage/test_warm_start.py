@@ -15,7 +15,7 @@ from raftstorage.ops.browser.source import open_read_only
 from raftstorage.ops.commands import revert
 from raftstorage.ops.connect.storages import open_client, open_objects
 from raftstorage.ops.drills.writer import open_storage
-from raftstorage.ops.transfer.endpoints import ClusterEndpoint
+from raftstorage.ops.transfer.clusters import ClusterEndpoint
 from raftstorage.proto import MAX_SIBLINGS, MAX_WARM_OIDS
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tids import AFTER_ALL_TIDS

@@ -8,9 +8,11 @@ from typing import Any
 import transaction
 import ZODB
 from persistent.mapping import PersistentMapping
-from raftstorage.ops.transfer.copy import CopyResult, copy
-from raftstorage.ops.transfer.datafs_writer import open_target
-from raftstorage.ops.transfer.endpoints import ClusterEndpoint, open_source
+from raftstorage.ops.transfer.clusters import ClusterEndpoint
+from raftstorage.ops.transfer.copy import CopyResult
+from raftstorage.ops.transfer.exporter import export_database
+from raftstorage.ops.transfer.importer import import_database
+from raftstorage.ops.transfer.opening import open_source, open_target
 from ZODB.FileStorage import FileIterator, FileStorage
 
 
@@ -94,7 +96,7 @@ def run_import(
 ) -> CopyResult:
     """Do what `raftstorage import` does."""
     with open_source(str(source), blob_dir) as endpoint, ClusterEndpoint(db_address, wait_timeout) as cluster:
-        return copy(endpoint, cluster, **options)
+        return import_database(endpoint, cluster, **options)
 
 
 def run_export(
@@ -111,4 +113,4 @@ def run_export(
         ClusterEndpoint(db_address, wait_timeout, read_only=True, without_majority=without_majority) as cluster,
         open_target(str(target), blob_dir) as endpoint,
     ):
-        return copy(cluster, endpoint, **options)
+        return export_database(cluster, endpoint, **options)

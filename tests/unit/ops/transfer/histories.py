@@ -12,9 +12,9 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any
 
-from raftstorage.ops.transfer.copy import CopyResult, copy
-from raftstorage.ops.transfer.datafs_writer import open_target
-from raftstorage.ops.transfer.endpoints import open_source
+from raftstorage.ops.transfer.copy import CopyResult
+from raftstorage.ops.transfer.exporter import export_database
+from raftstorage.ops.transfer.opening import open_source, open_target
 from ZODB.Connection import TransactionMetaData
 from ZODB.FileStorage import FileStorage
 from ZODB.TimeStamp import TimeStamp
@@ -57,4 +57,4 @@ def write_history(path: Path, history: str, **metadata: Any) -> Path:
 def copy_between(source: Path | str, target: Path | str, **options: Any) -> CopyResult:
     """Copy without a cluster, which takes only milliseconds."""
     with open_source(str(source)) as opened_source, open_target(str(target)) as opened_target:
-        return copy(opened_source, opened_target, **options)
+        return export_database(opened_source, opened_target, **options)

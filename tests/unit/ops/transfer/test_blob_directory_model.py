@@ -11,9 +11,8 @@ import pytest
 import ZODB
 from raftstorage.ops.output.errors import CommandError
 from raftstorage.ops.transfer.blob_directory import CLAIM_FILE
-from raftstorage.ops.transfer.copy import copy
-from raftstorage.ops.transfer.datafs_writer import open_target
-from raftstorage.ops.transfer.endpoints import open_source
+from raftstorage.ops.transfer.exporter import export_database
+from raftstorage.ops.transfer.opening import open_source, open_target
 from ZODB.blob import Blob
 from ZODB.FileStorage import FileStorage
 
@@ -42,7 +41,7 @@ class Site:
                         raise InterruptedError
 
                 target.storage.tpc_vote = vote_or_fail
-                outcome = copy(source, target)
+                outcome = export_database(source, target)
             if not outcome.problems:
                 self.finished[name] = directory, dict(self.blobs)
 

@@ -15,7 +15,10 @@ from raftstorage.client import ClientStorage
 from raftstorage.client import open as open_database
 from raftstorage.ops.output.errors import CommandError
 from raftstorage.ops.transfer import copy, resume
-from raftstorage.ops.transfer.endpoints import ClusterEndpoint, FileEndpoint
+from raftstorage.ops.transfer.clusters import ClusterEndpoint
+from raftstorage.ops.transfer.endpoints import FileEndpoint
+from raftstorage.ops.transfer.exporter import export_database
+from raftstorage.ops.transfer.importer import import_database
 from ZODB.FileStorage import FileIterator, FileStorage
 from ZODB.FileStorage.format import DATA_HDR_LEN
 from ZODB.serialize import referencesf
@@ -110,7 +113,7 @@ def test_a_copy_gets_the_keep_garbage_mark_or_a_warning(tmp_path: Path, db_addre
     run_import(make_datafs(tmp_path / "Data.fs"), db_address)
     with ClusterEndpoint(db_address, 30.0) as source, ClusterEndpoint(f"embedded:{tmp_path}/copy", 30.0) as target:
         source.store_mark()
-        (note,) = copy.copy(source, target).notes
+        (note,) = export_database(source, target).notes
         assert target.keeps_garbage() and "cannot see the keep-garbage mark" in note
     (note,) = run_export(tmp_path / "out.fs", db_address).notes
     assert "never pack" in note
@@ -343,7 +346,7 @@ def test_a_transaction_being_written_is_not_corruption(
     path.write_bytes(begun if then == "finished" else begun + bytes(20) + b"more of it" * 9)
     with FileEndpoint(path, None) as source, ClusterEndpoint(db_address, 30.0) as target:
         path.write_bytes(later[:at] if then == "aborted" else later)
-        outcome = copy.copy(source, target)
+        outcome = import_database(source, target)
     assert outcome.problems == []
     assert "unfinished transaction" in outcome.notes[0]
     assert stored() == original

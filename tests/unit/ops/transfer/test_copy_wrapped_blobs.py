@@ -15,8 +15,9 @@ from raftstorage.client import ClientStorage
 from raftstorage.client.storage.blob_staging import may_have_blob
 from raftstorage.ops.inspection.undo import undo
 from raftstorage.ops.output.errors import CommandError
-from raftstorage.ops.transfer.copy import copy
-from raftstorage.ops.transfer.endpoints import ClusterEndpoint, open_source
+from raftstorage.ops.transfer.clusters import ClusterEndpoint
+from raftstorage.ops.transfer.importer import import_database
+from raftstorage.ops.transfer.opening import open_source
 from ZODB.blob import Blob
 from ZODB.FileStorage import FileStorage
 from ZODB.utils import load_current, p64
@@ -93,7 +94,7 @@ def test_a_source_that_commits_blobs_during_the_import(tmp_path: Path, db_addres
             assert any(source.has_blob(record) for each in source.transactions() for record in each)
             with db.transaction() as connection:
                 connection.root()["small"] = Blob(b"new")
-            first = copy(source, cluster)
+            first = import_database(source, cluster)
         second = run_import(path, db_address, blob_dir=blobs, verify=True)
     assert first.problems == second.problems == []
     assert (first.copied.blobs, second.copied.blobs) == (BLOBS, 1)

@@ -8,9 +8,8 @@ import pytest
 import ZEO
 import ZODB
 from raftstorage.ops.output.errors import CommandError
-from raftstorage.ops.transfer.copy import copy
-from raftstorage.ops.transfer.datafs_writer import open_target
-from raftstorage.ops.transfer.endpoints import open_source
+from raftstorage.ops.transfer.exporter import export_database
+from raftstorage.ops.transfer.opening import open_source, open_target
 from ZODB.Connection import TransactionMetaData
 from ZODB.FileStorage import FileIterator, FileStorage
 
@@ -69,7 +68,7 @@ def leave_unfinished(size=None):
 
 def run_copy(location, **options):
     with open_source(location) as source, open_target(str(COPY)) as target:
-        return copy(source, target, **options)
+        return export_database(source, target, **options)
 
 
 @contextmanager
@@ -155,7 +154,7 @@ def test_a_live_server_need_not_have_its_last_transaction(cause):
             store(*arguments)
 
         target.store_transactions = commit_and_store
-        copy(source, target, verify=True)
+        export_database(source, target, verify=True)
     assert content_of(COPY) == expected
 
 

@@ -11,8 +11,11 @@ import ZEO
 import ZODB
 from raftstorage.client import ClientStorage
 from raftstorage.ops.connect.storages import open_objects
-from raftstorage.ops.transfer.datafs_writer import open_target
-from raftstorage.ops.transfer.endpoints import ClusterEndpoint, Endpoint, Target, open_source
+from raftstorage.ops.transfer.clusters import ClusterEndpoint
+from raftstorage.ops.transfer.endpoints import Endpoint
+from raftstorage.ops.transfer.kinds import identify_storage
+from raftstorage.ops.transfer.opening import open_source, open_target
+from raftstorage.ops.transfer.targets import Target
 from ZODB.blob import Blob
 from ZODB.FileStorage import packed_version
 
@@ -294,7 +297,7 @@ def test_a_cluster_with_a_shared_blob_directory_is_a_target(origin, tmp_path, db
 
 
 def test_an_encrypted_blob_of_a_cluster_is_noticed_without_a_blob_directory(origin):
-    with Endpoint("source", ClientStorage(origin)) as source:
+    with Endpoint("source", identify_storage(ClientStorage(origin))) as source:
         (record,) = (record for each in source.transactions() for record in each if record.blob)
         record.data = b"mock ciphertext"
         assert source.has_blob(record)

@@ -19,6 +19,7 @@ from raftstorage.client.cluster import Cluster
 from raftstorage.client.cluster.calls.filling import read_fill_state
 from raftstorage.ops.output.errors import CommandError
 from raftstorage.ops.transfer.endpoints import Endpoint
+from raftstorage.ops.transfer.kinds import identify_storage
 from ZODB.FileStorage import FileStorage
 from ZODB.POSException import UndoError
 from ZODB.utils import load_current, p64
@@ -201,7 +202,9 @@ def test_export_to_and_import_from_relstorage(
 )
 def test_a_file_makes_only_an_unreadable_record_a_blob(tmp_path, data, has_file, is_blob):
     mock_record = SimpleNamespace(oid=p64(1), tid=p64(2), data=data)
-    with Endpoint("source", FileStorage(f"{tmp_path}/Data.fs", blob_dir=f"{tmp_path}/blobs")) as source:
+    with Endpoint(
+        "source", identify_storage(FileStorage(f"{tmp_path}/Data.fs", blob_dir=f"{tmp_path}/blobs"))
+    ) as source:
         if has_file:
             source.storage.fshelper.getPathForOID(mock_record.oid, create=True)
             Path(source.storage.fshelper.getBlobFilename(mock_record.oid, mock_record.tid)).touch()

@@ -15,7 +15,7 @@ from raftstorage.client import ClientStorage
 from raftstorage.client.storage.commit import tpc
 from raftstorage.node.service import validation
 from raftstorage.ops.output.errors import CommandError
-from raftstorage.ops.transfer.endpoints import may_be_truncated, transaction_metadata, truncate_metadata
+from raftstorage.ops.transfer.transactions import may_be_truncated, transaction_metadata, truncate_metadata
 from ZODB.Connection import TransactionMetaData
 from ZODB.FileStorage import FileStorage
 from ZODB.utils import p64

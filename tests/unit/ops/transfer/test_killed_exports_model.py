@@ -12,9 +12,8 @@ from pathlib import Path
 import pytest
 import ZODB
 from raftstorage.ops.output.errors import CommandError
-from raftstorage.ops.transfer.copy import copy
-from raftstorage.ops.transfer.datafs_writer import open_target
-from raftstorage.ops.transfer.endpoints import open_source
+from raftstorage.ops.transfer.exporter import export_database
+from raftstorage.ops.transfer.opening import open_source, open_target
 from ZODB.blob import Blob
 
 from tests.unit.ops.transfer.files import content_of
@@ -64,7 +63,7 @@ def export(location):
         location = "target.conf"
     blob_dir = Path("site/blobs") if location == TARGETS["path"] else None
     with open_source("source/Data.fs", Path("source/blobs")) as source, open_target(location, blob_dir) as target:
-        copy(source, target, verify=False)
+        export_database(source, target, verify=False)
 
 
 def list_killed_states(location):

@@ -19,7 +19,8 @@ from raftstorage.client import ClientStorage
 from raftstorage.client.cluster.calls import admin
 from raftstorage.ops.output.errors import CommandError
 from raftstorage.ops.transfer import copy, resume
-from raftstorage.ops.transfer.endpoints import ClusterEndpoint, Target
+from raftstorage.ops.transfer.clusters import ClusterEndpoint
+from raftstorage.ops.transfer.targets import Target
 from raftstorage.proto.epochs import NO_POSITION
 from ZODB.blob import Blob, FilesystemHelper
 from ZODB.FileStorage import FileStorage
@@ -329,7 +330,7 @@ def test_an_interrupted_import_of_current_revisions_needs_the_same_option(
     """With full history, an undo of the last transaction would delete the object that it has changed."""
     with opened(file := tmp_path / "Data.fs") as db:
         count(db, "xabcdbcda")
-    store = Target.store_transactions
+    store = ClusterEndpoint.store_transactions
 
     def interrupt(transactions):
         yield from islice(transactions, 5)
@@ -337,7 +338,7 @@ def test_an_interrupted_import_of_current_revisions_needs_the_same_option(
 
     with monkeypatch.context() as patch:
         patch.setattr(
-            Target, "store_transactions", lambda self, found, *rest: store(self, interrupt(found), *rest)
+            ClusterEndpoint, "store_transactions", lambda self, found, *rest: store(self, interrupt(found), *rest)
         )
         with pytest.raises(OSError, match="interrupted"):
             run_import(f"{scheme}{file}", db_address, current_only=True)
@@ -354,13 +355,13 @@ def test_an_import_notices_that_objects_of_an_earlier_run_are_collected(tmp_path
         run_import(file, db_address)
         with transaction.TransactionManager() as undoing:
             db.undo(db.undoInfo()[0]["id"], undoing)
-    store = Target.store_transactions
+    store = ClusterEndpoint.store_transactions
 
     def pack_and_store(self, *arguments):
         admin.pack(self.storage.cluster, self.last_tid(), True)
         store(self, *arguments)
 
-    monkeypatch.setattr(Target, "store_transactions", pack_and_store)
+    monkeypatch.setattr(ClusterEndpoint, "store_transactions", pack_and_store)
     with pytest.raises(CommandError, match="the copy differs"):
         run_import(file, db_address)
 
@@ -376,16 +377,16 @@ def test_an_import_is_not_incremental_after_the_target_has_collected(tmp_path, d
     source = file if how == "during verification" else f"file://{file}"  # a URI has no receipt
     run = partial(run_import, source, db_address, current_only=how in ("current revisions", "older nodes"))
     if how == "older nodes":  # a mock of nodes that do not count their packs
-        for module in ("transfer.endpoints", "connect.ancestry"):
+        for module in ("transfer.clusters", "connect.ancestry"):
             monkeypatch.setattr(f"raftstorage.ops.{module}.read_position", lambda _: NO_POSITION)
-    verify = copy._verify
+    verify = copy.verify_copy
 
     def verify_and_pack(source, target, *arguments):
         verify(source, target, *arguments)
         admin.pack(target.storage.cluster, target.last_tid(), True)
 
     with monkeypatch.context() as patch:
-        patch.setattr(copy, "_verify", verify_and_pack)
+        patch.setattr(copy, "verify_copy", verify_and_pack)
         run()
     with opened(file) as db:
         with transaction.TransactionManager() as undoing:

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 from raftstorage.ops.output.errors import CommandError
-from raftstorage.ops.transfer.endpoints import open_other_target, open_source
+from raftstorage.ops.transfer.opening import open_source, open_target
 from ZODB.FileStorage import FileStorage
 
 TEXT = "# Straße\r\n<filestorage>\r\n  path {place}/Zoë.fs\r\n</filestorage>\r\n"
@@ -58,7 +58,7 @@ def test_unreadable_files_get_a_specific_error(tmp_path: Path, content: bytes, r
     with pytest.raises(CommandError, match=reason):
         open_source(str(path))
     with pytest.raises(CommandError, match=reason):
-        open_other_target(str(path))
+        open_target(str(path))
     assert path.read_bytes() == content
 
 

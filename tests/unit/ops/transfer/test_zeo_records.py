@@ -14,9 +14,8 @@ import ZEO
 import ZODB.config
 from persistent.mapping import PersistentMapping
 from raftstorage.ops.output.errors import CommandError
-from raftstorage.ops.transfer.copy import copy
-from raftstorage.ops.transfer.datafs_writer import open_target
-from raftstorage.ops.transfer.endpoints import open_source
+from raftstorage.ops.transfer.exporter import export_database
+from raftstorage.ops.transfer.opening import open_source, open_target
 from raftstorage.ops.transfer.zeo_records import read_undo_log, require_all_records
 from zc.zlibstorage import compress
 from ZODB.Connection import TransactionMetaData
@@ -75,7 +74,7 @@ def serve(server_wrapper="{}", client_wrapper="{}"):
 def run_copy(**options):
     COPY.touch()
     with open_source("source.conf") as source, open_target(str(COPY)) as target:
-        return [note for note in copy(source, target, **options).notes if "could not check" in note]
+        return [note for note in export_database(source, target, **options).notes if "could not check" in note]
 
 
 def list_records(statuses=" p"):

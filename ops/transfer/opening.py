@@ -1,0 +1,100 @@
+"""Opens a source or a target: a Data.fs, a ZConfig file, a zodburi URI, or "backup:LOCATION?at=TIME"."""
+
+from __future__ import annotations
+
+from contextlib import AbstractContextManager, ExitStack, suppress
+from pathlib import Path
+
+from raftstorage.client.backup.storage import SCHEME
+from raftstorage.ops.output.errors import CommandError
+from raftstorage.ops.output.terminal import echo
+from ZODB.blob import BlobStorage
+from ZODB.interfaces import IStorageIteration
+
+from .blob_directory import (
+    prepare_blob_directory,
+)
+from .clusters import ClientEndpoint
+from .datafs_reader import NotADataFile
+from .datafs_writer import is_data_file, open_datafs_target
+from .endpoints import BackupEndpoint, Endpoint, FileEndpoint
+from .kinds import Family, identify_storage
+from .locations import Usage, is_uri, open_storage
+from .receipt import ReceiptFile
+from .targets import Target
+
+
+def open_source(text: str, blob_dir: Path | None = None, wait_timeout: float | None = None) -> Endpoint:
+    """Open the source that `text` names. Raises CommandError if it is missing or cannot be iterated.
+
+    `wait_timeout` applies to the URI of a cluster, unless that URI has its own.
+    """
+    path = Path(text)
+    if text.startswith(SCHEME):
+        if blob_dir is not None:
+            echo("warning: --blob-dir is ignored, because a backup contains its blobs", err=True)
+        return BackupEndpoint(text)
+    if not is_uri(text):
+        if not path.is_file():
+            raise CommandError(f"no such file: {text}", 2)
+        with suppress(NotADataFile):
+            return FileEndpoint(path, blob_dir)
+    with ExitStack() as stack:
+        kind = identify_storage(open_storage(text, wait_timeout, Usage()))
+        endpoint = stack.enter_context((ClientEndpoint if kind.is_plain(Family.CLUSTER) else Endpoint)(text, kind))
+        if not IStorageIteration.providedBy(kind.storage):
+            raise CommandError(f"cannot copy from {text}: the storage has no iterator", 2)
+        blob_settings = ""
+        if not kind.accepts_blob_dir:
+            _decline_blob_dir(endpoint, blob_dir)
+        elif blob_dir is not None:
+            endpoint.read_blobs_from(blob_dir)
+            blob_settings = str(blob_dir.resolve())
+        if not is_uri(text):
+            # The file may hold a password, so the receipt gets its time instead of its content or a hash.
+            settings = f"{path.stat().st_mtime_ns}{blob_settings}"
+            endpoint.receipt_file = ReceiptFile(path, settings=settings, is_data_file=False)
+        stack.pop_all()
+    return endpoint
+
+
+def open_target(
+    text: str, blob_dir: Path | None = None, wait_timeout: float | None = None
+) -> AbstractContextManager[Target]:
+    """Open the target that `text` names. The other arguments are as for `open_source`."""
+    path = Path(text)
+    if not (is_uri(text) or (path.is_file() and not is_data_file(path))):
+        return open_datafs_target(path, blob_dir)
+    storage = open_storage(text, wait_timeout, Usage(is_target=True, blob_dir=blob_dir))
+    kind = identify_storage(storage)
+    if not kind.accepts_blob_dir:
+        target = (ClientEndpoint if kind.is_plain(Family.CLUSTER) else Target)(text, kind)
+        _decline_blob_dir(target, blob_dir, is_zeo_target=kind.is_plain(Family.ZEO))
+        return target
+    if blob_dir is not None:
+        with ExitStack() as stack:
+            stack.callback(storage.close)
+            prepare_blob_directory(blob_dir)
+            kind = identify_storage(BlobStorage(str(blob_dir), storage))
+            stack.pop_all()
+    return Target(text, kind)
+
+
+def _decline_blob_dir(endpoint: Endpoint, blob_dir: Path | None, *, is_zeo_target: bool = False) -> None:
+    """Make the endpoint advise its own setting instead of --blob-dir, and warn if that option was given."""
+    scheme = endpoint.name.partition(":")[0]
+    if is_zeo_target:  # ZEO's protocol cannot restore a blob
+        endpoint.blob_advice = "stop the ZEO server, and export to its Data.fs"
+    elif not is_uri(endpoint.name) or scheme == "zconfig":
+        endpoint.blob_advice = "set blob-dir in the storage's section (a new directory, if it is a client's cache)"
+    elif scheme == "file":
+        endpoint.blob_advice = "set blobstorage_dir=DIR in the URI"
+    elif scheme == "demo":
+        endpoint.blob_advice = "give each inner URI its own blob_dir=DIR (for file://, blobstorage_dir=DIR)"
+    else:
+        endpoint.blob_advice = "set blob_dir=DIR in the URI (a new directory, if it is a client's cache)"
+    if blob_dir is not None:
+        has_own = endpoint.open_blob is not None and not is_zeo_target
+        advice = "This storage has its own" if has_own else f"To copy blobs, {endpoint.blob_advice}"
+        reason = "it applies only to a FileStorage without a blob directory"
+        echo(f"warning: --blob-dir is ignored, because {reason}. {advice}", err=True)
