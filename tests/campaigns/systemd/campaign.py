@@ -1,4 +1,4 @@
-"""The order of the campaign's steps, and the steps that need real machines. `procedures` has the others."""
+"""The order of the campaign's steps, and the steps that need real machines. Other modules have the rest."""
 
 from __future__ import annotations
 
@@ -7,9 +7,9 @@ import socket
 import ssl
 from collections.abc import Callable
 
-from tests.campaigns.systemd import procedures
-from tests.campaigns.systemd.lab import ADMIN, Lab
-from tests.campaigns.systemd.machines import NODES, require
+from tests.campaigns.systemd import failover, procedures, replica
+from tests.campaigns.systemd.lab import Lab
+from tests.campaigns.systemd.machines import ALL_NODES, require
 from tests.campaigns.systemd.manual import OPERATIONS, PLONE, UNIT
 from tests.campaigns.systemd.plone import PloneSite
 from tests.campaigns.systemd.procedures import require_three_voters, set_option
@@ -17,11 +17,11 @@ from tests.support.manual import read_blocks
 
 
 def read_pids(lab: Lab) -> list[str]:
-    return [lab.run_on(number, f"systemctl show -P MainPID raftstorage@{number}") for number in NODES]
+    return [lab.run_on(number, f"systemctl show -P MainPID raftstorage@{number}") for number in ALL_NODES]
 
 
 def require_no_crash(lab: Lab) -> None:
-    for number in NODES:
+    for number in ALL_NODES:
         restarts = lab.run_on(number, f"systemctl show -P NRestarts raftstorage@{number}")
         require(restarts == "0", f"systemd has restarted node {number} {restarts} times")
 
@@ -37,9 +37,9 @@ def deploy(site: PloneSite) -> None:
     """Install the first release under the new unit, and start the cluster."""
     lab = site.machines
     release = next(iter(lab.checkouts))
-    for number in NODES:
+    for number in ALL_NODES:
         lab.run_on(number, f"[ {release} = new ] || install -D -m 0644 new/{UNIT} {release}/{UNIT}")
-    lab.install_nodes(release, *NODES)
+    lab.install_nodes(release, *ALL_NODES)
     procedures.deploy(lab, with_upkeep=False)
 
 
@@ -48,7 +48,7 @@ def renew(site: PloneSite) -> None:
     lab = site.machines
 
     def read_issued() -> list[bytes]:
-        paths = (lab.directory / f"certs/node-{number}/tls.crt" for number in NODES)
+        paths = (lab.directory / f"certs/node-{number}/tls.crt" for number in ALL_NODES)
         return [ssl.PEM_cert_to_DER_cert(path.read_text()) for path in paths]
 
     def fetch_certificate(number: int) -> bytes | None:
@@ -66,7 +66,7 @@ def renew(site: PloneSite) -> None:
         lab.run_as_admin(*read_blocks(OPERATIONS, "Renew the certificates"))
         lab.run(read_blocks(PLONE, "Create the database")[-1])
         require(set(read_issued()).isdisjoint(old), "no new certificates were issued")
-        lab.wait_for(lambda: list(map(fetch_certificate, NODES)) == read_issued(), "the new certificates")
+        lab.wait_for(lambda: list(map(fetch_certificate, ALL_NODES)) == read_issued(), "the new certificates")
     require(read_pids(lab) == pids, "a node has restarted")
 
 
@@ -75,7 +75,7 @@ def upgrade(site: PloneSite) -> None:
     lab = site.machines
     commands, restart = read_blocks(OPERATIONS, "Upgrade")
     with site.editing():
-        for number, release in [(1, "new"), (1, "old"), *((number, "new") for number in NODES)]:
+        for number, release in [(1, "new"), (1, "old"), *((number, "new") for number in ALL_NODES)]:
             show_pid = f"systemctl show -P MainPID raftstorage@{number}"
             before = lab.run_on(number, show_pid)
             lab.run_on(number, f"cd {release}\n{commands if release == 'new' else commands.split(' &&')[0]}")
@@ -84,6 +84,14 @@ def upgrade(site: PloneSite) -> None:
             lab.run_on(number, f"diff -rq -x __pycache__ {release}/node {installed}")
             require(lab.run_on(number, show_pid) != before, f"node {number} was not restarted")
     require_three_voters(lab)
+
+
+def rehearse_failover(site: PloneSite) -> None:
+    """Kill the leader under `drill watch`. systemd must restart it."""
+    lab, number = site.machines, failover.rehearse_failover(site)
+    restarts = lab.run_on(number, f"systemctl show -P NRestarts raftstorage@{number}")
+    require(restarts == "1", f"systemd has restarted the leader {restarts} times")
+    lab.run_on(number, f"systemctl reset-failed raftstorage@{number}")
 
 
 def try_invalid_option(site: PloneSite) -> None:
@@ -108,7 +116,7 @@ def allow_directory(site: PloneSite) -> None:
     with site.editing():
         lab.run_as_admin(change.replace(" && wait_until_healthy", ""))
         lab.wait_for(lambda: "Read-only file system" in json.dumps(lab.read_status()), "the refusal in status")
-        for number in NODES:
+        for number in ALL_NODES:
             lab.run_on(number, allow)
         lab.run_as_admin(change.replace(" && wait_until_healthy", ""))
         lab.run_as_admin("wait_until_healthy; as_node 1 backup try $(backup_location)")
@@ -117,7 +125,7 @@ def allow_directory(site: PloneSite) -> None:
 def restore(site: PloneSite) -> None:
     """Restore the whole cluster, directly after its last commit."""
     procedures.restore(site)
-    metrics = site.machines.hosts.fetch(ADMIN, "node-1", 9441, "/metrics")
+    metrics = site.machines.fetch_metrics(1)
     require("\nraftstorage_node_unplanned_starts 0" in metrics, "the restore counts as a crash")
 
 
@@ -130,13 +138,20 @@ def list_steps(lab: Lab) -> list[Callable[[PloneSite], None]]:
         PloneSite.install_raftstorage,
         procedures.rehearse_move,
         procedures.move_in,
+        replica.add_replica,
+        replica.count_reads,
         procedures.turn_on_upkeep,
         renew,
         *[upgrade] * ("old" in lab.checkouts),
+        replica.count_reads,
+        rehearse_failover,
         try_invalid_option,
         procedures.replace_machine,
         procedures.recover,
+        replica.count_reads,
         restore,
+        replica.count_reads,
         procedures.pack,
         *[allow_directory] * (not lab.has_bucket),
+        replica.remove_replica,
     ]

@@ -1,4 +1,4 @@
-"""Four containers with systemd and sshd, and an admin machine, in a network of their own.
+"""Five containers with systemd and sshd, and an admin machine, in a network of their own.
 
 A container's disk is an overlay of the cached Debian system, mounted in a namespace that ends with the container.
 The admin machine is only a network namespace: it uses this machine's programs, and the RaftStorage of this Python.
@@ -12,6 +12,7 @@ import shutil
 import signal
 import subprocess
 import sys
+import urllib.request
 from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
@@ -20,7 +21,7 @@ import psutil
 
 from tests.campaigns.hosts.network import Hosts, enter_network
 from tests.campaigns.systemd.cache import PLONE_VERSIONS
-from tests.campaigns.systemd.machines import NODES, Machines, require
+from tests.campaigns.systemd.machines import ALL_NODES, Machines, require
 from tests.campaigns.systemd.manual import PRODUCTION, ROOT
 from tests.campaigns.systemd.site import LOGIN
 from tests.support.manual import read_blocks
@@ -28,7 +29,7 @@ from tests.support.network import own_name
 from tests.unit.ops.backups.real_stores import seaweedfs
 
 ADMIN, SITE = "admin", "site"
-CONTAINERS = (*(f"node-{number}" for number in NODES), SITE)
+CONTAINERS = (*(f"node-{number}" for number in ALL_NODES), SITE)
 _OWN_NETWORK = Path("/proc/thread-self/ns/net")
 #: The hierarchies in which systemd tracks processes, with cgroups of version 1 or 2.
 _HIERARCHIES = [Path("/sys/fs/cgroup", name) for name in ("systemd", "unified", ".")]
@@ -81,6 +82,13 @@ class Lab(Machines):
         for number in numbers:
             self._boot(f"node-{number}")
         self.install_nodes("new", *numbers)
+
+    def fetch_metrics(self, number: int) -> str:
+        with urllib.request.urlopen(f"http://{self.hosts.ip[f'node-{number}']}:9441/metrics", timeout=60) as page:
+            return page.read().decode()
+
+    def find_machine(self, address: str) -> int:
+        return int(address.removeprefix("node-").removesuffix(":7441"))
 
     def set_up_home(self, commands: str) -> None:
         """Create the site's account, and run `commands` in its home directory, unless the result is cached."""

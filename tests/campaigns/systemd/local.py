@@ -8,6 +8,7 @@ import shlex
 import shutil
 import subprocess
 import sys
+import urllib.request
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -17,7 +18,7 @@ from raftstorage.client import ClientStorage
 from raftstorage.ops.local import free_ports
 from ZODB.blob import Blob
 
-from tests.campaigns.systemd.machines import NODES, Machines
+from tests.campaigns.systemd.machines import ALL_NODES, Machines
 from tests.campaigns.systemd.manual import ROOT, UNIT
 from tests.campaigns.systemd.site import Site
 
@@ -31,9 +32,9 @@ class LocalMachines(Machines):
 
     timeout_seconds, poll_seconds, timing_options = 300.0, 0.5, "election-ticks = 40\n"
 
-    def __init__(self, directory: Path, nodes: Sequence[int] = NODES) -> None:
+    def __init__(self, directory: Path, nodes: Sequence[int] = ALL_NODES) -> None:
         super().__init__(directory)
-        self._nodes, self._ports = nodes, free_ports(2 * len(nodes))
+        self._nodes, self._ports = nodes, free_ports(2 * max(nodes))
         (exec_start,) = re.findall(r"(?m)^ExecStart=(.*)", (ROOT / UNIT).read_text())
         self._variables = {
             "MACHINES": str(directory),
@@ -49,8 +50,8 @@ class LocalMachines(Machines):
             self.callback(self._kill, number)
 
     def call(self, commands: str) -> tuple[int, str]:
-        for number, port in zip(self._nodes, self._ports, strict=False):
-            commands = commands.replace(f"node-{number}:7441", f"localhost:{port}")
+        for number in self._nodes:
+            commands = commands.replace(f"node-{number}:7441", f"localhost:{self._ports[number - 1]}")
         commands = commands.replace("/mnt/raftstorage", f"{self.directory}/shared")
         done = subprocess.run(
             ["timeout", str(self.timeout_seconds), "bash", "-ec", f". {MOCKS}\n{commands}"],
@@ -72,6 +73,14 @@ class LocalMachines(Machines):
             self._kill(number)
             shutil.rmtree(self.directory / f"node-{number}")
             self._install(number)
+
+    def fetch_metrics(self, number: int) -> str:
+        url = f"http://127.0.0.1:{self._ports[-number]}/metrics"
+        with urllib.request.urlopen(url, timeout=self.timeout_seconds) as page:
+            return page.read().decode()
+
+    def find_machine(self, address: str) -> int:
+        return self._ports.index(int(address.rpartition(":")[2])) + 1
 
     def _install(self, number: int) -> None:
         for path in ("etc/raftstorage/tls", "var/lib/raftstorage"):

@@ -1,4 +1,4 @@
-"""What the manual's procedures run on: an admin machine, three nodes, and a site's machine."""
+"""What the manual's procedures run on: an admin machine, three voters, a read replica, and a site's machine."""
 
 from __future__ import annotations
 
@@ -10,7 +10,8 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
-NODES = (1, 2, 3)
+NODES, REPLICA = (1, 2, 3), 7
+ALL_NODES = (*NODES, REPLICA)
 
 
 class CampaignError(Exception):
@@ -48,6 +49,18 @@ class Machines(ExitStack, ABC):
     @abstractmethod
     def replace_nodes(self, *numbers: int) -> None:
         """Lose these machines with their disks, and install new ones."""
+
+    @abstractmethod
+    def fetch_metrics(self, number: int) -> str:
+        """Return the metrics page of a machine's node."""
+
+    @abstractmethod
+    def find_machine(self, address: str) -> int:
+        """Return the number of the machine whose node has this address."""
+
+    @property
+    def has_replica(self) -> bool:
+        return (self.directory / f"replica-{REPLICA}.toml").exists()
 
     def run(self, commands: str) -> str:
         """Type commands on the admin machine, and return their output. Raises CampaignError if one fails."""

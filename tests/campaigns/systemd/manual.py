@@ -7,5 +7,5 @@ from pathlib import Path
 ROOT = Path(__file__).parents[3]
 UNIT = "ops/systemd/raftstorage@.service"
 PRODUCTION, OPERATIONS = "operations/production.md", "operations/systemd-operations.md"
-QUORUM_LOSS = "operations/quorum-loss.md"
+QUORUM_LOSS, DRILLS = "operations/quorum-loss.md", "operations/drills.md"
 PLONE, MOVING = "guide/plone.md", "guide/moving-plone.md"

@@ -34,6 +34,7 @@ systemctl() {
     id=${id#*@}
     case $1 in
         enable) return 0 ;;
+        kill) SIGNAL=$3 systemctl restart "$4"; return ;;    # systemd restarts a node that was killed
         stop | disable | restart) ;;
         *) echo "the mock of systemctl does not support $1" >&2 && return 1 ;;
     esac

@@ -6,7 +6,7 @@ import math
 import re
 import time
 
-from tests.campaigns.systemd.machines import Machines, require
+from tests.campaigns.systemd.machines import REPLICA, Machines, require
 from tests.campaigns.systemd.manual import MOVING, OPERATIONS, PLONE, PRODUCTION, QUORUM_LOSS
 from tests.campaigns.systemd.site import Site
 from tests.support.manual import read_blocks
@@ -17,7 +17,7 @@ UPKEEP_JOBS = ("backup", "pack", "prune", "verify", "backup-try")
 def require_three_voters(machines: Machines) -> str:
     """Check that the machines form one cluster, and return its id."""
     status = machines.read_status()
-    roles = sorted(each.get("role", "") for each in status["nodes"])
+    roles = sorted(each.get("role", "") for each in status["nodes"] if each.get("role") != "learner")
     require(roles == ["follower", "follower", "leader"], f"the roles are {roles}: {status['findings']}")
     return status["nodes"][0]["cluster_id"]
 
@@ -119,6 +119,8 @@ def recover(site: Site) -> None:
     machines = site.machines
     *steps, adoption = read_blocks(QUORUM_LOSS, "Recover with systemd")
     machines.replace_nodes(2, 3)
+    if machines.has_replica:
+        machines.run_as_admin(re.sub(r"(?<=[-@])1\b", str(REPLICA), steps[0]))
     machines.run_as_admin("".join(steps))
     adopted_after = time.time()
     machines.run_as_admin(f"echo yes | {adoption}")

@@ -13,8 +13,9 @@ import ZODB
 from persistent.mapping import PersistentMapping
 from ZODB.blob import Blob
 
-from tests.campaigns.systemd import procedures
+from tests.campaigns.systemd import failover, procedures, replica
 from tests.campaigns.systemd.local import SFTP_SERVER, LocalMachines, ZodbSite
+from tests.campaigns.systemd.machines import ALL_NODES, REPLICA
 from tests.campaigns.systemd.manual import OPERATIONS, PRODUCTION
 from tests.support.commands import install_forking_command
 from tests.support.manual import read_blocks
@@ -52,10 +53,6 @@ def machines(tmp_path: Path) -> Iterator[LocalMachines]:
 def test_the_production_page_leads_to_a_restored_commit(machines: LocalMachines, tmp_path: Path) -> None:
     procedures.deploy(machines, with_upkeep=True)
     machines.run_as_admin(*read_blocks(PRODUCTION, "Connect the application"))
-    installed = tmp_path / "node-1/etc/raftstorage/tls/tls.crt"
-    first = installed.read_text()
-    machines.run_as_admin(*read_blocks(OPERATIONS, "Renew the certificates"))
-    assert first != installed.read_text() == (tmp_path / "certs/node-1/tls.crt").read_text()
     machines.save("example.py", *read_blocks(PRODUCTION, "Connect the application", "python"))
     machines.run("python example.py")
     (rehearsal,) = read_blocks(PRODUCTION, "Rehearse a restore")
@@ -69,6 +66,16 @@ def test_the_production_page_leads_to_a_restored_commit(machines: LocalMachines,
     assert (tmp_path / "node-1/pid").read_text() == pid, "an endpoint without a scheme has restarted the node"
 
 
+def renew_certificates(machines: LocalMachines) -> None:
+    def read_certificates(directory: str) -> list[str]:
+        return [(machines.directory / directory.format(number) / "tls.crt").read_text() for number in ALL_NODES]
+
+    old = read_certificates("certs/node-{}")
+    machines.run_as_admin(*read_blocks(OPERATIONS, "Renew the certificates"))
+    installed = read_certificates("node-{}/etc/raftstorage/tls")
+    assert installed == read_certificates("certs/node-{}") and set(installed).isdisjoint(old)
+
+
 @pytest.mark.timeout(600)
 def test_a_site_in_a_named_database_survives_all_procedures(machines: LocalMachines) -> None:
     site = ZodbSite(machines)
@@ -77,10 +84,18 @@ def test_a_site_in_a_named_database_survives_all_procedures(machines: LocalMachi
     procedures.create_database(site)
     procedures.rehearse_move(site)
     procedures.move_in(site)
+    replica.add_replica(site)
     procedures.turn_on_upkeep(site)
+    renew_certificates(machines)
+    _, restart = read_blocks(OPERATIONS, "Upgrade")  # the mock machines have no installation to upgrade
+    machines.run_as_admin(restart.replace("start_node 1", f"start_node {REPLICA}"))
+    replica.count_reads(site)
+    failover.rehearse_failover(site)
     procedures.replace_machine(site)
     procedures.recover(site)
     procedures.restore(site)
+    replica.count_reads(site)
+    replica.remove_replica(site)
     procedures.pack(site)
 
 
