@@ -28,7 +28,7 @@ from zope.component.hooks import setSite
 from zope.globalrequest import setRequest
 
 from .content import find_site, get_path
-from .errors import DirectReference, ParentDeleted, Refusal, Unreadable
+from .errors import CopyError, ParentDeleted, Refusal, Unreadable
 from .history import History, get_item
 from .leftovers import LeftoverFilter
 from .recovery import Recovery
@@ -131,6 +131,7 @@ def undelete(app: Any, options: argparse.Namespace) -> None:
 def print_report(recovery: Recovery, before: bytes, leftovers: list[str]) -> None:
     sections = {
         f"Items as they were before {TimeStamp(before)} UTC": recovery.recovered,
+        "The default page changes": recovery.default_page_changes,
         "Local roles that return": recovery.local_roles,
         "The workflow has changed, and its present permissions apply": recovery.workflow_changes,
         "Visible to anonymous users": recovery.public or ["nothing"],
@@ -176,7 +177,7 @@ def main(app: Any, arguments: list[str]) -> None:
         undelete(app, options)
     except Refusal as refusal:
         sys.exit(f"Cannot recover {options.path}: {refusal}. Nothing was changed.")
-    except (Unreadable, DirectReference) as fault:
+    except (Unreadable, CopyError) as fault:
         sys.exit(
             f"Cannot recover {options.path}: {fault}. Restore a copy of the site, and take the content from "
             "there. Nothing was changed."

@@ -3,9 +3,10 @@
 from collections.abc import Iterator
 from typing import Any
 
-from Acquisition import aq_base
+from Acquisition import aq_base, aq_chain
 from plone.base.interfaces import IPloneSiteRoot
 from plone.dexterity.interfaces import IDexterityContent
+from zope.component.interfaces import ISite
 
 from .errors import Refusal
 
@@ -81,11 +82,17 @@ def find_live(site: Any, **query: object) -> Any:
     return None
 
 
+def list_registries(folder: Any) -> list[Any]:
+    """Return the component registry in effect in `folder`, and its parts. A subsite's registry extends them."""
+    manager = next(filter(ISite.providedBy, aq_chain(folder))).getSiteManager()
+    return [manager, manager.adapters, manager.utilities]
+
+
 def list_tools(old_site: Any, site: Any) -> Iterator[tuple[Any, Any]]:
     """Yield the objects of `old_site` that any item may refer to, each with its counterpart in `site`."""
     for name, tool in old_site._tree.items():  # objectItems() would open a mounted catalog
         if name in site._tree and not is_content(tool):
             yield tool, site._tree[name]
     yield old_site, site
-    yield old_site.getSiteManager(), site.getSiteManager()
+    yield from zip(list_registries(old_site), list_registries(site), strict=True)
     yield old_site.portal_historiesstorage._getZVCRepo(), site.portal_historiesstorage._getZVCRepo()

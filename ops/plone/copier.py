@@ -3,27 +3,16 @@
 import io
 import pickle
 import shutil
-from collections import ChainMap
 from collections.abc import Iterable
 from typing import Any
 
 from Acquisition import aq_base
-from OFS.interfaces import IApplication
 from persistent import Persistent
-from Products.CMFEditions.ZVCStorageTool import ZVCAwareWrapper
 from ZODB.blob import Blob
-from ZODB.broken import Broken
 from ZODB.POSException import POSKeyError
 
-from .content import is_content
-from .errors import DirectReference, Unreadable, detect_unreadable
-
-#: Pairs of an original and its counterpart, by the original's `id()`. An object created in memory has no oid.
-Counterparts = dict[int, tuple[Any, Any]]
-
-
-def map_counterparts(pairs: Iterable[tuple[Any, Any]]) -> Counterparts:
-    return {id(aq_base(old)): (aq_base(old), aq_base(new)) for old, new in pairs}
+from .errors import CopyError, detect_copy_error
+from .reader import GraphReader, Record
 
 
 class Copier:
@@ -33,82 +22,82 @@ class Copier:
 
     Args:
         uids: The UIDs of the content that may be copied.
-        existing: The historical objects that are not copied, and the objects that replace them in the copies.
+        existing: Pairs of a historical object that is not copied, and the object that replaces it in the copies.
 
     Attributes:
         lost_files: For each blob without a file, the id of the item that it belongs to. Its copy is empty.
     """
 
-    def __init__(self, uids: set[str], existing: Counterparts) -> None:
+    def __init__(self, uids: set[str], existing: Iterable[tuple[Any, Any]]) -> None:
         self.lost_files: list[str] = []
         self._uids = uids
-        self._copies = ChainMap({}, existing)
-        self._pending: list[tuple[Any, str, bool]] = []
-        #: Whether the object being copied is in a saved version, where all content is a private clone.
-        self._is_in_version = False
+        #: Each original and its counterpart, by the original's `id()`. Keeping the original keeps that id unique.
+        self._pairs = {id(aq_base(old)): (aq_base(old), aq_base(new)) for old, new in existing}
 
     def copy(self, original: Any, owner: str) -> Any:
         """Return the copy of `original`, which belongs to the item with the id `owner`.
 
-        Raises Unreadable or DirectReference, after which the copier must not be used again.
+        Raises Unreadable or CopyError, after which the copier must not be used again.
         """
-        self._is_in_version = False
-        with detect_unreadable():
-            copy = self._copy_value(aq_base(original), owner)
-            while self._pending:
-                old, owner, self._is_in_version = self._pending.pop()
-                (self._copy_file if isinstance(old, Blob) else self._copy_state)(old, owner)
-        return copy
+        reader, loader = GraphReader(self._uids, self._pairs), GhostLoader(self._pairs)
+        data = reader.read(original, owner)
+        if reader.direct_references:
+            raise CopyError(f"{reader.direct_references[0]}, which would be duplicated")
+        for key, record in reader.records.items():
+            create = self._copy_blob if isinstance(record.original, Blob) else loader.create_ghost
+            with detect_copy_error(record.original, record.owner):
+                self._pairs[key] = record.original, create(record)
+        with detect_copy_error(original, owner):
+            loader.load_and_detach()
+            return loader.deserialize(data)
 
-    def _schedule(self, old: Any, owner: str) -> int | None:
-        """Create an empty copy of a persistent object, unless it has one. Return its key, or None for a value."""
-        old = aq_base(old)
-        kind: Any = old if issubclass(type(old), type) else type(old)
-        if issubclass(kind, Broken):
-            raise Unreadable(f"the class {kind.__module__}.{kind.__name__} is not installed")
-        if not isinstance(old, Persistent):
-            return None
-        if id(old) in self._copies:
-            return id(old)
-        if isinstance(old, Blob):  # the other tests would load the blob, whose file may be lost
-            copy = Blob()
-        elif self._is_in_version:
-            copy = kind.__new__(kind)
-        elif IApplication.providedBy(old) or (is_content(old) and old.UID() not in self._uids):
-            raise DirectReference(f"{owner} refers directly to {old!r}, which would be duplicated")
-        else:
-            copy, owner = kind.__new__(kind), old.getId() if is_content(old) else owner
-        self._copies[id(old)] = old, copy
-        self._pending.append((old, owner, self._is_in_version or kind is ZVCAwareWrapper))
-        return id(old)
-
-    def _copy_state(self, old: Any, owner: str) -> None:
-        old._p_activate()
-        self._get_copy(id(old)).__setstate__(self._copy_value(old.__getstate__(), owner))
-
-    def _copy_value(self, value: object, owner: str) -> Any:
-        data = io.BytesIO()
-        pickler: Any = pickle.Pickler(data)
-        pickler.persistent_id = lambda each: self._schedule(each, owner)
-        pickler.dump(value)
-        unpickler: Any = pickle.Unpickler(io.BytesIO(data.getvalue()))  # noqa: S301 - pickled just above
-        unpickler.persistent_load = self._get_copy
-        return unpickler.load()
-
-    def _get_copy(self, key: int) -> Any:
-        return self._copies[key][1]
-
-    def _copy_file(self, old: Blob, owner: str) -> None:
-        with self._get_copy(id(old)).open("w") as target:
+    def _copy_blob(self, record: Record) -> Blob:
+        copy = Blob()
+        with copy.open("w") as target:
             try:
-                with old.open() as source:
+                with record.original.open() as source:
                     shutil.copyfileobj(source, target)
             except POSKeyError:
-                self.lost_files.append(owner)
+                self.lost_files.append(record.owner)
+        return copy
 
 
-class TrialCopier(Copier):
-    """Fails on the same data as a Copier, but downloads no blob."""
+class GhostLoader:
+    """The copies' temporary data manager, which sets the state of each copy on first use, as ZODB does.
 
-    def _copy_file(self, old: Blob, owner: str) -> None:
-        pass
+    A `__setstate__` or `__hash__` may read an object's parts or its owner, so no fixed order suits all classes.
+    """
+
+    def __init__(self, pairs: dict[int, tuple[Any, Any]]) -> None:
+        self._pairs = pairs
+        self._ghosts: dict[bytes, tuple[Any, Record]] = {}
+
+    def create_ghost(self, record: Record) -> Any:
+        kind: Any = type(record.original)
+        ghost = kind.__new__(kind)
+        ghost._p_oid, ghost._p_jar = len(self._ghosts).to_bytes(8), self
+        Persistent._p_deactivate(ghost)  # a subclass may decline to become a ghost
+        self._ghosts[ghost._p_oid] = ghost, record
+        return ghost
+
+    def load_and_detach(self) -> None:
+        """Turn all ghosts into new objects that belong to no connection."""
+        for ghost, _ in self._ghosts.values():
+            ghost._p_activate()
+            ghost._p_changed = False
+            del ghost._p_jar, ghost._p_oid
+
+    def deserialize(self, data: bytes) -> Any:
+        unpickler: Any = pickle.Unpickler(io.BytesIO(data))  # noqa: S301 - pickled by this process
+        unpickler.persistent_load = lambda key: self._pairs[key][1]
+        return unpickler.load()
+
+    def setstate(self, ghost: Any) -> None:
+        _, record = self._ghosts[ghost._p_oid]
+        with detect_copy_error(record.original, record.owner):
+            ghost.__setstate__(self.deserialize(record.state))
+
+    def register(self, copy: Any) -> None:
+        """Ignore a change, because each copy is stored as a new object."""
+
+    readCurrent = register  # noqa: N815 - a BTree calls this before it changes

@@ -1,7 +1,7 @@
-"""The recovery's errors, and the distinction between unreadable data and a storage that fails."""
+"""The recovery's errors, and the distinction between unreadable data, a failed copy and a storage that fails."""
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 
 from raftstorage.client.errors import ClusterError
 from raftstorage.proto.stores.interface import StoreError
@@ -22,22 +22,29 @@ class Unreadable(Exception):
     """Stored data is missing, or the installed code cannot load it."""
 
 
-class DirectReference(Exception):
-    """Stored data refers to content outside the item, which a copy would duplicate."""
+class CopyError(Exception):
+    """Stored data loads, but cannot be copied. It is never left out, so the recovery is refused."""
+
+
+def detect_unreadable() -> AbstractContextManager[None]:
+    """Raise Unreadable if the block fails to load stored data. Unpickling can raise every kind of exception."""
+    return _convert_errors(Unreadable, "")
+
+
+def detect_copy_error(value: object, owner: str) -> AbstractContextManager[None]:
+    """Raise CopyError if the block fails to copy `value`, which belongs to the item with the id `owner`."""
+    return _convert_errors(CopyError, f"this script cannot copy an intact {type(value).__name__} of {owner}: ")
 
 
 @contextmanager
-def detect_unreadable() -> Iterator[None]:
-    """Raise Unreadable for any error that the data causes. Unpickling can raise every kind of exception.
-
-    Failures of the storage or the machine pass unchanged, because they prove nothing about the data.
-    """
+def _convert_errors(kind: type[Exception], prefix: str) -> Iterator[None]:
+    """Raise `kind` for any error but a failure of the storage or the machine, which proves nothing about data."""
     try:
         yield
-    except (Unreadable, DirectReference):
+    except (Unreadable, CopyError):
         raise
     except Exception as error:
         cause = error.__cause__ or error  # ZODB wraps errors in StateLoadError
         if any(isinstance(each, SYSTEM_ERRORS) for each in (error, cause)):
             raise
-        raise Unreadable(f"{type(cause).__name__}: {cause}") from error
+        raise kind(f"{prefix}{type(cause).__name__}: {cause}") from error

@@ -1,11 +1,12 @@
-"""Removes what cannot be recovered from a historical item, so that the rest can be copied.
+"""Removes what cannot be loaded from a historical item, so that the rest can be copied.
 
 Old sites have leftovers that Plone tolerates, such as the data of removed add-ons. A child, an annotation, a
-field, a version or a relation is removed only if a trial copy of it fails. The changes stay in the historical
-connection's memory.
+field, a version or a relation is removed only if ZODB cannot load a part of it. The changes stay in the
+historical connection's memory.
 """
 
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Any
 
 from Acquisition import aq_base, aq_parent
@@ -13,12 +14,20 @@ from Products.CMFEditions.ZVCStorageTool import ZVCAwareWrapper
 from zc.relation.interfaces import ICatalog
 from zope.intid.interfaces import IIntIds
 
-from .content import CONVERSATION_KEY, get_path, is_content, list_tools, traverse
-from .copier import TrialCopier, map_counterparts
-from .errors import DirectReference, Unreadable, detect_unreadable
+from .content import CONVERSATION_KEY, get_path, is_content, list_registries, list_tools, traverse
+from .errors import Unreadable, detect_unreadable
+from .reader import GraphReader
 
 #: Without one of these attributes, an item would be corrupt, or its state would contradict its permissions.
-ESSENTIAL_ATTRIBUTES = {"__annotations__", "__parent__", "_count", "_mt_index", "_tree", "workflow_history"}
+ESSENTIAL_ATTRIBUTES = {
+    "__annotations__",
+    "__parent__",
+    "_components",
+    "_count",
+    "_mt_index",
+    "_tree",
+    "workflow_history",
+}
 
 
 class LeftoverFilter:
@@ -37,8 +46,9 @@ class LeftoverFilter:
         self._old_site = traverse(old.getPhysicalRoot(), get_path(site))
         self._uids: set[str] = set()
         outside = [aq_parent(old), *(tool for tool, _ in list_tools(self._old_site, site))]
-        #: The objects at which a trial copy stops.
-        self._boundary = map_counterparts((each, each) for each in outside)
+        outside += list_registries(aq_parent(old))
+        #: The objects at which the search for a fault stops, by their `id()`.
+        self._boundary = {id(each): each for each in map(aq_base, outside)}
 
     def run(self) -> None:
         items = [self._old]
@@ -50,21 +60,21 @@ class LeftoverFilter:
             self._remove_child(traverse(self._old.getPhysicalRoot(), folder), name, reason)
             items = [item for item in items if not f"{get_path(item)}/".startswith(f"{path}/")]
         self._uids.update(item.UID() for item in items)
-        self._boundary.update(map_counterparts((item, item) for item in items))
+        self._boundary.update({id(each): each for each in map(aq_base, items)})
         for item in items:
             for name, child in list_children(item):  # for children that are not content, such as scripts
-                if fault := self._try_copy(child, item):
-                    self._remove_child(item, name, f"cannot be copied ({fault})")
+                if fault := self._find_fault(child, item):
+                    self._remove_child(item, name, f"cannot be loaded ({fault})")
             self._filter_annotations(item)
             self._filter_fields(item)
             self._filter_versions(item)
             self._filter_relations(item)
             complete_ordering(item)
 
-    def _try_copy(self, value: object, item: Any) -> Unreadable | DirectReference | None:
+    def _find_fault(self, value: object, item: Any) -> Unreadable | None:
         try:
-            TrialCopier(self._uids, self._boundary).copy(value, item.getId())
-        except (Unreadable, DirectReference) as fault:
+            GraphReader(self._uids, self._boundary).read(value, item.getId())
+        except Unreadable as fault:
             return fault
         return None
 
@@ -100,17 +110,16 @@ class LeftoverFilter:
     def _filter_annotations(self, item: Any) -> None:
         annotations = getattr(aq_base(item), "__annotations__", {})
         for key, value in list(annotations.items()):
-            fault = self._try_copy((key, value), item)
-            if key == CONVERSATION_KEY and isinstance(fault, DirectReference):
-                value.__parent__ = aq_base(item)  # a check-in leaves the working copy as the parent
-                fault = self._try_copy(value, item)
-            if fault:
+            if key == CONVERSATION_KEY:
+                with suppress(Unreadable), detect_unreadable():
+                    value.__parent__ = aq_base(item)  # a check-in leaves the working copy as the parent
+            if fault := self._find_fault((key, value), item):
                 del annotations[key]
                 self.losses.append(f"the annotation {key} of {get_path(item)} ({fault})")
 
     def _filter_fields(self, item: Any) -> None:
         for name, value in aq_base(item).__getstate__().items():
-            if name not in ESSENTIAL_ATTRIBUTES and isinstance(fault := self._try_copy(value, item), Unreadable):
+            if name not in ESSENTIAL_ATTRIBUTES and (fault := self._find_fault(value, item)):
                 delattr(aq_base(item), name)
                 self.losses.append(f"the attribute {name} of {get_path(item)} ({fault})")
 
@@ -122,10 +131,9 @@ class LeftoverFilter:
             for token in list(relations.findRelationTokens({f"{direction}_id": intid})):
                 key = intids.refs.get(token)
                 fault = (
-                    Unreadable("its integer id is missing") if key is None else self._try_copy(key.object, item)
+                    Unreadable("its integer id is missing") if key is None else self._find_fault(key.object, item)
                 )
-                # A relation refers directly to its source. An incoming relation is only read, and not copied.
-                if isinstance(fault, Unreadable) or (fault and direction == "from"):
+                if fault:
                     relations.unindex_doc(token)
                     self.losses.append(f"a relation {direction} {get_path(item)} ({fault})")
 
@@ -135,7 +143,7 @@ class LeftoverFilter:
         try:
             with detect_unreadable():
                 self.losses += self._purge_unreadable_versions(item, history_id)
-        except (Unreadable, DirectReference) as fault:
+        except Unreadable as fault:
             del aq_base(item).cmf_uid
             vars(aq_base(item)).pop("version_id", None)
             self.losses.append(f"the versions of {get_path(item)} ({fault})")
@@ -146,19 +154,19 @@ class LeftoverFilter:
         if not (history := storage.getHistoryMetadata(history_id)):
             return []
         versions = storage.zvc_repo._histories[history.retrieve(0)["vc_info"].history_id]
-        if self._try_copy((history, versions), item) is None:
+        if self._find_fault((history, versions), item) is None:
             return []
         for number in list(history._available):
             entry = history.retrieve(number)
             version = aq_base(versions.getVersionById(entry["vc_info"].version_id))
-            if fault := self._try_copy((entry, version._data), item):
+            if fault := self._find_fault((entry, version._data), item):
                 if history.getLength(countPurged=False) == 1:
                     raise fault
                 version._data = ZVCAwareWrapper(None, entry["metadata"])  # purge() would load the data
                 history._full[number] = dict(entry)  # marks the bucket as changed, which purge() does not
                 storage.purge(history_id, number, entry["metadata"])
                 losses.append(f"version {number} of {get_path(item)} ({fault})")
-        if fault := self._try_copy((history, versions), item):
+        if fault := self._find_fault((history, versions), item):
             raise fault
         return losses
 

@@ -25,12 +25,13 @@ from .content import (
     get_path,
     is_content,
     list_comments,
+    list_registries,
     list_tools,
     traverse,
     walk,
     walk_objects,
 )
-from .copier import Copier, map_counterparts
+from .copier import Copier
 from .errors import ParentDeleted, Refusal
 
 #: The attribute whose value all translations of an item share, with plone.app.multilingual.
@@ -43,6 +44,7 @@ class Recovery:
     Attributes:
         recovered: The paths of the recovered items.
         losses: Descriptions of what could not be recovered.
+        default_page_changes: A description of the parent's new default page, if it gets one.
         workflow_changes: Descriptions of the items that got the permissions of a changed workflow.
         public: Descriptions of the items that anonymous users can see.
         local_roles: Descriptions of the items' local roles.
@@ -51,6 +53,7 @@ class Recovery:
     def __init__(self, site: Any, old: Any) -> None:
         self.recovered: list[str] = []
         self.losses: list[str] = []
+        self.default_page_changes: list[str] = []
         self.workflow_changes: list[str] = []
         self.public: list[str] = []
         self.local_roles: list[str] = []
@@ -69,11 +72,11 @@ class Recovery:
                 raise Refusal(f"{get_path(old)} has just reappeared at {get_path(found)}. Run the script again")
         parent, name = self._choose_destination(destination)
         existing = [*list_tools(self._old_site, self._site), (aq_parent(self._old), parent)]
-        copier = Copier(self._uids, map_counterparts(existing))
+        existing += zip(list_registries(aq_parent(self._old)), list_registries(parent), strict=True)
+        copier = Copier(self._uids, existing)
         copy = copier.copy(self._old, name)
         copy.id = name
-        parent._setObject(name, copy, set_owner=False, suppress_events=True)
-        self._restore_position(parent, name)
+        self._insert_item(parent, name, copy)
 
         # Relations need the integer ids of all items, and the catalog needs the relations.
         pairs = list(zip(self._old_items, walk(parent[name]), strict=True))
@@ -130,6 +133,15 @@ class Recovery:
         except BadRequest as error:
             raise Refusal(f"{get_path(parent)} does not accept the name ({error}). Use --to NEW_PATH") from None
         return parent, name
+
+    def _insert_item(self, parent: Any, name: str, copy: Any) -> None:
+        former = parent.getDefaultPage()
+        parent._setObject(name, copy, set_owner=False, suppress_events=True)
+        self._restore_position(parent, name)
+        if (present := parent.getDefaultPage()) != former:  # a name such as index_html is enough to change it
+            self.default_page_changes.append(
+                f"{get_path(parent)} shows {present} instead of {former or 'its own view'}"
+            )
 
     def _restore_position(self, parent: Any, name: str) -> None:
         """Put the item after the last of its former predecessors, and make it the default page if it was."""

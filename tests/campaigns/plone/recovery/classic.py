@@ -39,6 +39,7 @@ from zope.lifecycleevent import modified
 from tests.campaigns.plone.recovery.content import add
 from tests.campaigns.plone.recovery.facts import get_path
 from tests.campaigns.plone.recovery.script import (
+    DEFAULT_PAGE,
     ITEMS,
     LOSSES,
     PUBLIC,
@@ -208,6 +209,17 @@ def check_access_remarks(app: Any, folder: Any) -> None:
     assert read_section(run_undelete(app, f"{path}/file"), PUBLIC) == [f"{path}/file (was NOT public before)"]
 
 
+def check_default_page(app: Any, folder: Any) -> None:
+    """The preview says if the folder will show another page, by its setting or by the page's name."""
+    path = get_path(folder)
+    folder.setDefaultPage(add(folder, "Document", "front").getId())
+    for name, former in (("front", "its own view"), ("plain", None), ("index_html", "front")):
+        remove(folder[name] if name in folder else add(folder, "Document", name))
+        output = preview_and_commit(app, f"{path}/{name}")
+        expected = [f"{path} shows {name} instead of {former}"] if former else []
+        assert read_section(output, DEFAULT_PAGE) == expected, output
+
+
 def check_zope_objects(app: Any, folder: Any) -> None:
     """Objects that were added in Zope's management interface can be public too."""
     path = get_path(inner := add(folder, "Folder", "inner"))
@@ -265,7 +277,7 @@ def check_removed_addon(app: Any, folder: Any) -> None:
         remove(inner)
     output = preview_and_commit(app, path)
     assert sorted(line.split(" (")[0] for line in read_section(output, LOSSES)) == [
-        f"{path}/custom and any contents, because it cannot be copied",
+        f"{path}/custom and any contents, because it cannot be loaded",
         f"{path}/marked and any contents, because it cannot be loaded",
         f"all annotations of {path}/mapping, such as comments and ordering",
         f"the annotation record of {path}/file",

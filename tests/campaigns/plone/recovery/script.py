@@ -13,6 +13,7 @@ from plone import api
 from plone.dexterity.content import ASSIGNABLE_CACHE_KEY
 
 ITEMS, ROLES, WORKFLOWS, PUBLIC, LOSSES = "Items", "Local roles", "The workflow", "Visible to", "Not recovered"
+DEFAULT_PAGE = "The default page"
 
 
 def run_undelete(app: Any, arguments: str) -> str:
