@@ -1,13 +1,15 @@
 """Moves a real Plone site to a cluster and back, with the commands of docs/guide/moving-plone.md.
 
-    python -m tests.campaigns.plone DIRECTORY [--origin zeo] [--origin relstorage]
+    python -m tests.campaigns.plone DIRECTORY [--origin laptop] [--origin zeo] [--origin relstorage]
 
 Two processes serve the site under waitress. It moves in while editors save, loses its leader, is restored to a
 point in time, is packed, and moves back. No request may fail, and after each stage, every page, image and file
 must be as it was last saved. The editors wait while the site is stopped, and during the restore, which would
 discard their saves.
 
-Plone and PostgreSQL must be installed. DIRECTORY must be new, and keeps the logs.
+The origin `laptop` types the trial of docs/guide/plone.md instead, which must leave the project unchanged.
+
+Plone, PostgreSQL and uv must be installed. DIRECTORY must be new, and keeps the logs.
 """
 
 from __future__ import annotations
@@ -32,6 +34,7 @@ from raftstorage.ops.local import LocalCluster
 
 from tests.bench.harness import run
 from tests.campaigns.plone.editors import Editors
+from tests.campaigns.plone.laptop import Trial
 from tests.campaigns.plone.origins import ORIGINS, Origin
 from tests.campaigns.plone.site import Site
 from tests.campaigns.systemd.manual import MOVING, PLONE
@@ -159,15 +162,18 @@ class Story:
 
 def main(
     directory: Path,
-    origin: Annotated[list[str] | None, typer.Option(help="zeo or relstorage. Default: both.")] = None,
+    origin: Annotated[list[str] | None, typer.Option(help="laptop, zeo or relstorage. Default: all.")] = None,
     saves: Annotated[int, typer.Option(help="Saves in each stage.")] = 20,
     filler: Annotated[int, typer.Option(help="Additional objects of 1 KB in the database.")] = 0,
     seed: int = 1,
 ) -> None:
-    for name in origin or ORIGINS:
+    for name in origin or ("laptop", *ORIGINS):
         print(f"==== {name}", flush=True)
         base = directory.resolve() / name
         base.mkdir(parents=True)
+        if name == "laptop":
+            Trial(base, saves, seed).run()
+            continue
         with ORIGINS[name](base) as old, LocalCluster(3, base / "cluster") as cluster, Site(base) as site:
             site.generate(old.section)
             site.create()

@@ -83,15 +83,17 @@ class Server:
 
 
 class Site:
-    """Two Plone instances in `directory`, each with its own process and blob cache.
+    """Plone instances in `directory`, each with its own process and blob cache.
 
     `programs` is the directory of Plone's commands.
     """
 
-    def __init__(self, directory: Path, programs: Path = PROGRAMS) -> None:
+    def __init__(
+        self, directory: Path, programs: Path = PROGRAMS, instances: Sequence[str] = ("instance-0", "instance-1")
+    ) -> None:
         self._directory = directory
         self._programs = programs
-        self._ports = {directory / f"instance-{n}": port for n, port in enumerate(free_ports(2))}
+        self._ports = dict(zip(map(directory.joinpath, instances), free_ports(len(instances)), strict=True))
         self._servers: list[Server] = []
         self.urls = [f"http://127.0.0.1:{port}/Plone" for port in self._ports.values()]
 
@@ -119,7 +121,7 @@ class Site:
             subprocess.run(command, env=environment, stderr=log, check=True)
 
     def start(self, uri: str | None = None) -> None:
-        """Start both processes, with `uri` as RAFTSTORAGE_URI, and wait until each has served the front page."""
+        """Start the processes, with `uri` as RAFTSTORAGE_URI, and wait until each has served the front page."""
         environment = OLD_STORAGE_RETRIES if uri is None else DEFAULT_RETRIES | {"RAFTSTORAGE_URI": uri}
         for home, port in self._ports.items():
             command = [self._programs / "runwsgi", home / "etc/zope.ini"]

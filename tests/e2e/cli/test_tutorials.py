@@ -4,17 +4,15 @@ from __future__ import annotations
 
 import os
 import re
-import socket
 import subprocess
 import sys
-from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import NamedTuple
 
 import pytest
-from raftstorage.ops.local import free_ports
 
 from tests.support.manual import find_blocks
+from tests.support.ports import find_consecutive_ports
 
 ROOT = Path(__file__).parents[3]
 TUTORIALS = ROOT / "docs" / "getting-started"
@@ -59,16 +57,6 @@ def run_steps(steps: list[Step], directory: Path) -> None:
     assert done.returncode == 0, done.stdout + done.stderr
     for step, output in zip(steps, done.stdout.split(SEPARATOR)[:-1], strict=True):
         step.check_output(output)
-
-
-def find_consecutive_ports(count: int) -> int:
-    """Return the first of `count` consecutive free loopback ports."""
-    while True:
-        (first,) = free_ports(1)
-        with suppress(OSError), ExitStack() as sockets:
-            for port in range(first, first + count):
-                sockets.enter_context(socket.create_server(("127.0.0.1", port)))
-            return first
 
 
 def test_first_database_tutorial(tmp_path: Path) -> None:
