@@ -30,10 +30,10 @@ stop_service() {
     while [ -n "$(list_containers "$1")" ]; do sleep 1; done
 }
 
-# Starts or restarts the node, and waits until the node and its backup work.
+# Starts or restarts the node, and waits until it accepts commits. Its first backup can take much longer.
 deploy_node() {
     docker image inspect "$IMAGE" >/dev/null || return
     if docker service inspect raft_raft >/dev/null 2>&1; then stop_service raft_raft || return; fi
     docker stack deploy --resolve-image never -c /srv/raft/node.yml raft || return
-    until raftstorage status --strict; do sleep 5; done
+    until raftstorage status; do sleep 5; done
 }

@@ -22,6 +22,8 @@ DEBIAN_PACKAGES = {
     "debootstrap": "debootstrap",
     "dockerd": "docker.io",
     "ip": "iproute2",
+    "/usr/lib/openssh/sftp-server": "openssh-sftp-server",
+    "scp": "openssh-client",
     "/usr/lib/postgresql/15/bin/postgres": "postgresql-15",
 }
 
@@ -34,7 +36,7 @@ def main(
     reuse_wheels: Annotated[bool, typer.Option("--reuse-wheels", help="Test the previous run's build.")] = False,
     keep: Annotated[bool, typer.Option("--keep", help="Keep the host until standard input ends.")] = False,
 ) -> None:
-    """Move a Plone site from PostgreSQL to one node, upgrade it, lose its volume and its host, and restore it.
+    """Move a site from PostgreSQL to one node and back, upgrade, lose and restore it, and grow to three nodes.
 
     Requires Debian 12, root and SeaweedFS. The machine's own Docker daemon is not used.
     """

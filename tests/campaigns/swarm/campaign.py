@@ -5,6 +5,8 @@ from __future__ import annotations
 import json
 import re
 import shlex
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from urllib.parse import urlsplit
 
@@ -16,8 +18,10 @@ from tests.campaigns.kubernetes.machine import eventually
 from tests.campaigns.kubernetes.plone import PASSWORD, STORE_KEYS, Site
 from tests.campaigns.kubernetes.release import report
 from tests.campaigns.kubernetes.replacement import add_content, read_content
-from tests.campaigns.swarm.host import Host
+from tests.campaigns.swarm import growth
+from tests.campaigns.swarm.host import NODE_ADDRESSES, Host
 from tests.campaigns.swarm.images import STOCK_BACKEND
+from tests.campaigns.systemd.local import LocalMachines
 from tests.support.polling import wait_for
 
 SETTINGS = Path("/srv/raft/settings.sh")
@@ -37,11 +41,7 @@ class Campaign:
 
     def create_site(self) -> None:
         self._host.sh("install -d -o nobody /srv/project/data")
-        site = self._start_site()
-        (backend,) = self._host.list_containers("site_backend")
-        self._host.sh(f"docker exec -e ADMIN_PASSWORD={PASSWORD} {backend} bash docker-entrypoint.sh create-site")
-        site.call("", {"@type": "Folder", "id": "content", "title": "content"})
-        self._check_and_edit(site)
+        self._create_content(self._start_site())
 
     def prepare(self) -> None:
         self._host.sh(manual.block("cp -r", "one-host.md", CHECKOUT=self._checkout))
@@ -50,28 +50,81 @@ class Campaign:
         SETTINGS.with_name("store.env").write_text(f"{credentials}AWS_ENDPOINT_URL={self._endpoint}\n")
         self._set_up_host()
         self._type(manual.block("keygen", "one-host.md"))
+        assert self._is_bucket_accepted()
+        correct = (path := SETTINGS.with_name("store.env")).read_text()
+        path.write_text(correct.replace("SECRET_ACCESS_KEY=", "SECRET_ACCESS_KEY=typo"))
+        assert not self._is_bucket_accepted()
+        path.write_text(correct)
 
     def move(self) -> None:
         first = manual.block("--alone", "one-host.md", PASSWORD=PASSWORD)
         self._type(f"{first}\n(declare -p network; declare -f import_site) >shell-state")
         self._check_and_edit(self._find_site())
         report(self._type(". ./shell-state\n" + manual.block("--verify", "one-host.md")))
-        self._type(manual.block("data-before-move", "one-host.md", PROJECT="project"))
-        stack = self._stack
-        del stack["services"]["db"], stack["volumes"]["vol-site-data"], stack["services"]["backend"]["depends_on"]
-        merge(stack, manual.manifest("services:", "one-host.md"))
-        self._check_and_edit(self._start_site())
+        with self._block_bucket():  # the site must not wait for the first backup
+            self._type(manual.block("docker stop", "one-host.md", PROJECT="project"))
+            self._stack = make_new_stack()
+            self._check_and_edit(self._start_site())
+        self._type(manual.block("until raftstorage", "one-host.md"))
         report(self._type("raftstorage status; raftstorage show --sizes"))
+
+    def recover_page(self) -> None:
+        """A deleted file returns from the backup, after a pack has removed it from the history."""
+        site, path = self._find_site(), "/content/after-0-file-0"
+        site.call(path, method="DELETE")
+        self._wait_for_backup()
+        self._type("raftstorage pack --days 0")
+        preview = manual.block("undelete()", "one-host.md", CHECKOUT=self._checkout).replace("/news/reports", path)
+        assert "Nothing was changed" in self._type(preview)
+        report(self._type(f"{preview.strip()} --commit"))
+        self._check_and_edit(site)
+
+    def go_back(self) -> None:
+        self._type(manual.block("mv -T", "one-host.md", PROJECT="project"))
+        stopped, self._stack = (yaml.safe_load(OLD_STACK.read_text()) for _ in range(2))
+        stopped["services"]["backend"]["deploy"]["replicas"] = 0
+        self._deploy(stopped)
+        report(self._type(manual.block("export.conf", "one-host.md", PASSWORD=PASSWORD)))
+        self._type(manual.span("stack rm", "one-host.md"))
+        self._check_and_edit(self._start_site())
+
+    def move_again(self) -> None:
+        edit_settings(BACKUP=f"{self._bucket}/site-again", VOLUME="raft-again")
+        self.move()
+
+    def grow(self) -> None:
+        """The three nodes are processes beside the daemon, with mocks of ssh and systemd."""
+        self._host.add_node_addresses()
+        (directory := self._host.directory / "admin").mkdir()
+        with LocalMachines(directory, has_addresses=True) as machines:
+            growth.configure_nodes(machines, SETTINGS.parent, f"{self._bucket}/three-nodes")
+            self._type(manual.block("service rm raft_raft", "one-host.md"))
+            growth.restore_on_nodes(machines, self._type("echo $BACKUP"))
+            uri = manual.manifest("raftstorage://node-1", "one-host.md")
+            merge(self._stack["services"]["backend"], {"environment": uri, "extra_hosts": NODE_ADDRESSES})
+            self._check_and_edit(site := self._start_site())
+            growth.wait_for_nodes(machines)
+            machines.replace_nodes(1)
+            self._check_and_edit(site)
+
+    def start_new_site(self) -> None:
+        self._replace_host()
+        edit_settings(BACKUP=f"{self._bucket}/new-site", CERTS="1")
+        self._type(manual.block("embedded:", "one-host.md"))
+        self._stack, self._expected = make_new_stack(), {}
+        site = self._start_site()
+        self._type(manual.block("until raftstorage", "one-host.md"))
+        self._create_content(site)
 
     def stop_backup(self) -> None:
         """The monitor's heartbeats stop while the bucket is unreachable, and the site keeps working."""
         assert self._is_heartbeat_sent()
-        rule = f"INPUT -p tcp --dport {urlsplit(self._endpoint).port} -j REJECT --reject-with tcp-reset"
-        self._host.sh(f"iptables -I {rule}")
-        self._check_and_edit(self._find_site())
-        wait_for(lambda: not self._is_heartbeat_sent(), "the alert", timeout=MAX_ALERT_SECONDS + 60, interval=15)
-        report(self._type("raftstorage status"))
-        self._host.sh(f"iptables -D {rule}")
+        with self._block_bucket():
+            self._check_and_edit(self._find_site())
+            wait_for(
+                lambda: not self._is_heartbeat_sent(), "the alert", timeout=MAX_ALERT_SECONDS + 60, interval=15
+            )
+            report(self._type("raftstorage status"))
         eventually(self._is_heartbeat_sent, "the backup to resume", interval=5)
 
     def upgrade(self) -> None:
@@ -117,11 +170,8 @@ class Campaign:
         self._restore(2)
 
     def restore_host(self) -> None:
-        self._type(manual.span("backup $BACKUP", "one-host.md"))
-        self._host.sh("cp -r /srv/raft saved")
-        self._host.replace()
-        self._host.sh("cp -r saved /srv/raft")
-        self._set_up_host()
+        self._wait_for_backup()
+        self._replace_host()
         self._restore(3)
 
     # ---- the operator ----------------------------------------------------------------------------------
@@ -132,6 +182,23 @@ class Campaign:
     def _set_up_host(self) -> None:
         self._host.sh(manual.block("network create", "one-host.md", CHECKOUT=self._checkout))
 
+    def _replace_host(self) -> None:
+        self._host.sh("cp -r /srv/raft saved")
+        self._host.replace()
+        self._host.sh("mv saved /srv/raft")
+        self._set_up_host()
+
+    @contextmanager
+    def _block_bucket(self) -> Iterator[None]:
+        rule = f"INPUT -p tcp --dport {urlsplit(self._endpoint).port} -j REJECT --reject-with tcp-reset"
+        self._host.sh(f"iptables -I {rule}")
+        yield
+        self._host.sh(f"iptables -D {rule}")
+
+    def _is_bucket_accepted(self) -> bool:
+        output = self._type(f"{manual.block('backup list', 'one-host.md').strip()} || true")
+        return manual.span("no backup", "one-host.md") in output
+
     def _restore(self, number: int) -> None:
         old = self._type("echo $BACKUP")
         edit_settings(BACKUP=f"{self._bucket}/site-{number}", VOLUME=f"raft-{number}")
@@ -139,7 +206,7 @@ class Campaign:
         site = self._start_site()
         report(f"comparing {len(self._expected)} pages and files")
         self._check_and_edit(site)
-        assert self._is_heartbeat_sent()
+        eventually(self._is_heartbeat_sent, "the first backup", interval=5)
 
     def _is_heartbeat_sent(self) -> bool:
         """Run the crontab's command in cron's shell. A file stands in for the monitor."""
@@ -170,6 +237,12 @@ class Campaign:
         eventually(lambda: self._host.list_containers("site_backend", "-f health=healthy"), "Plone", interval=2)
         return self._find_site()
 
+    def _create_content(self, site: Site) -> None:
+        (backend,) = self._host.list_containers("site_backend")
+        self._host.sh(f"docker exec -e ADMIN_PASSWORD={PASSWORD} {backend} bash docker-entrypoint.sh create-site")
+        site.call("", {"@type": "Folder", "id": "content", "title": "content"})
+        self._check_and_edit(site)
+
     def _find_site(self) -> Site:
         (backend,) = self._host.list_containers("site_backend")
         return Site(f"http://{self._host.find_address(backend)}:8080/Plone")
@@ -183,13 +256,26 @@ STEPS = (
     Campaign.create_site,
     Campaign.prepare,
     Campaign.move,
+    Campaign.recover_page,
+    Campaign.go_back,
+    Campaign.move_again,
     Campaign.upgrade,
     Campaign.renew_certificates,
     Campaign.lose_volume,
     Campaign.restore_volume,
     Campaign.restore_host,
+    Campaign.grow,
+    Campaign.start_new_site,
     Campaign.stop_backup,
 )
+
+
+def make_new_stack() -> Object:
+    """Return the site's stack after the page's edits."""
+    stack: Object = yaml.safe_load(OLD_STACK.read_text())
+    del stack["services"]["db"], stack["volumes"]["vol-site-data"], stack["services"]["backend"]["depends_on"]
+    merge(stack, manual.manifest("services:", "one-host.md"))
+    return stack
 
 
 def edit_settings(**values: str) -> None:

@@ -11,6 +11,8 @@ from tests.campaigns.kubernetes import cgroups
 from tests.campaigns.kubernetes.machine import SECONDS
 
 ADDRESS = "192.0.2.1"
+#: The machines to which the site grows. They are further addresses of the host.
+NODE_ADDRESSES = {f"node-{number}": f"192.0.2.1{number}" for number in (1, 2, 3)}
 SOCKET = "unix:///run/campaign-docker.sock"
 #: The state of an earlier run, which the daemon must not resume.
 STATE_FOLDERS = ("containerd", "network", "swarm")
@@ -42,6 +44,11 @@ class Host:
         """Lose everything but the images: the Swarm with its secrets and networks, the volumes and /srv."""
         self.sh('docker swarm leave --force; while [ -n "$(docker ps -q)" ]; do sleep 1; done; rm -r srv/*')
         self._create_swarm()
+
+    def add_node_addresses(self) -> None:
+        self.sh("cp /etc/hosts hosts && mount --bind hosts /etc/hosts")
+        for name, address in NODE_ADDRESSES.items():
+            self.sh(f"ip address add {address}/24 dev uplink && echo {address} {name} >>hosts")
 
     def _create_swarm(self) -> None:
         self.sh(f"""

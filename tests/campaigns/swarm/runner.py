@@ -22,6 +22,7 @@ def exit_at_end_of_input() -> None:
 
 
 def main(plone: Path, directory: Path, keep: bool) -> int:
+    os.environ["PATH"] = f"{Path(sys.executable).parent}:{os.environ['PATH']}"  # for the admin machine
     watcher = threading.Thread(target=exit_at_end_of_input, daemon=True)
     watcher.start()
     host, status = Host(directory), 0

@@ -28,11 +28,14 @@ MOCKS = Path(__file__).with_name("mock.sh")
 
 
 class LocalMachines(Machines):
-    """The admin machine finds `python` and `raftstorage` on this process's PATH."""
+    """The admin machine finds `python` and `raftstorage` on this process's PATH.
+
+    With `has_addresses`, each node listens at its own name, which must resolve to a local address.
+    """
 
     timeout_seconds, poll_seconds, timing_options = 300.0, 0.5, "election-ticks = 40\n"
 
-    def __init__(self, directory: Path, nodes: Sequence[int] = ALL_NODES) -> None:
+    def __init__(self, directory: Path, nodes: Sequence[int] = ALL_NODES, *, has_addresses: bool = False) -> None:
         super().__init__(directory)
         self._nodes, self._ports = nodes, free_ports(2 * max(nodes))
         (exec_start,) = re.findall(r"(?m)^ExecStart=(.*)", (ROOT / UNIT).read_text())
@@ -41,6 +44,7 @@ class LocalMachines(Machines):
             "PROGRAMS": str(PROGRAMS),
             "SFTP_SERVER": str(SFTP_SERVER),
             "EXEC_START": exec_start,
+            "HAS_ADDRESSES": "yes" if has_addresses else "",
             "PORTS": " ".join(map(str, self._ports)),
         }
         for name in ("shared", "site"):
@@ -50,8 +54,9 @@ class LocalMachines(Machines):
             self.callback(self._kill, number)
 
     def call(self, commands: str) -> tuple[int, str]:
-        for number in self._nodes:
-            commands = commands.replace(f"node-{number}:7441", f"localhost:{self._ports[number - 1]}")
+        if not self._variables["HAS_ADDRESSES"]:
+            for number in self._nodes:
+                commands = commands.replace(f"node-{number}:7441", f"localhost:{self._ports[number - 1]}")
         commands = commands.replace("/mnt/raftstorage", f"{self.directory}/shared")
         done = subprocess.run(
             ["timeout", str(self.timeout_seconds), "bash", "-ec", f". {MOCKS}\n{commands}"],

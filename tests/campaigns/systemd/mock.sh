@@ -1,5 +1,5 @@
 # Mocks of ssh and systemd, for `local.py`. Each machine is a directory in $MACHINES, which is also its home directory.
-# Needs $PROGRAMS, $SFTP_SERVER, $EXEC_START, and the ports of the nodes in $PORTS.
+# Needs $PROGRAMS, $SFTP_SERVER, $EXEC_START, $HAS_ADDRESSES, and the ports of the nodes in $PORTS.
 
 ssh() (
     export HOST=${1#*@}
@@ -41,10 +41,12 @@ systemctl() {
     # The node holds the lock until it exits.
     flock -n lock true || { kill -"${SIGNAL:-TERM}" "$(cat pid)" && flock lock true; }
     [ "$1" = restart ] || return 0
+    local address=127.0.0.1:${ports[id - 1]}
+    [ -z "$HAS_ADDRESSES" ] || address=$HOST:7441
     {
         flock 9
         setsid $(localize "${EXEC_START//%i/$id}") --dir "$HOME/var/lib/raftstorage/node" \
-            --listen "127.0.0.1:${ports[id - 1]}" --metrics "127.0.0.1:${ports[-id]}" </dev/null >>"../$HOST.log" 2>&1 &
+            --listen "$address" --metrics "127.0.0.1:${ports[-id]}" </dev/null >>"../$HOST.log" 2>&1 &
         echo $! >pid
     } 9>lock
 }

@@ -52,3 +52,17 @@ def test_the_monitor_reports_a_filling_disk_before_strict_does(nodes: Nodes, tmp
         )
         done = subprocess.run(["sh", "-c", command], capture_output=True, text=True, check=False)
         assert (done.stdout, done.stderr) == ("heartbeat\n" * sends_heartbeat, "")
+
+
+@pytest.mark.integration
+def test_deploy_node_waits_for_commits_but_not_for_the_backup() -> None:
+    """The mock node is unavailable for two polls, and then degraded, as it is during its first backup."""
+    script = """
+        . docs/examples/one-host/settings.sh
+        waits=0
+        docker() { :; }
+        sleep() { waits=$((waits + 1)); [ $waits -lt 5 ] || exit 1; }
+        raftstorage() { [ $waits -ge 2 ] && [ "$*" = status ]; }
+        deploy_node && echo $waits
+    """
+    assert subprocess.check_output(["sh", "-c", script], cwd=ROOT, text=True) == "2\n"

@@ -4,5 +4,6 @@ set -e
 config=zope.conf
 [[ ! -v RELSTORAGE_DSN ]] || config=relstorage.conf
 python="setpriv --reuid plone --regid plone --clear-groups /app/bin/python"
-[[ $1 != create-site ]] || exec $python -c 'from Zope2.utilities.zconsole import main; main()' run etc/$config create_site.py
+[[ $1 != create-site ]] || set -- run create_site.py
+[[ $1 != run ]] || exec $python -c 'from Zope2.utilities.zconsole import main; main()' run etc/$config "${@:2}"
 exec $python -c 'from Zope2.Startup.serve import main; main()' etc/zope.ini config_file=$config
