@@ -157,7 +157,9 @@ def may_have_blob(data: bytes | None) -> bool:
         return False
     found = record_class(data)
     # Check the names too, because encrypted data can look like the start of a pickle.
-    return found is None or found == _BLOB_CLASS or not all(map(str.isidentifier, found.dotted_name.split(".")))
+    return (
+        found is None or _BLOB_CLASS.matches(found) or not all(map(str.isidentifier, found.dotted_name.split(".")))
+    )
 
 
 def blob_opener(storage: Any) -> OpenBlob | None:

@@ -6,7 +6,12 @@ import pickle
 import zlib
 
 import pytest
+from raftstorage.client.storage.blob_staging import is_blob_record, may_have_blob
+from raftstorage.ops.inspection.pickle_reader import summarize
 from raftstorage.proto.records import RecordClass, is_instance_record, may_have_attribute, record_class
+from ZODB.blob import Blob
+from ZODB.broken import find_global
+from ZODB.serialize import ObjectReader
 
 
 class Outer:
@@ -46,3 +51,15 @@ def test_an_instance_record_has_the_class_itself_and_no_wrapper():
     for other in (pickle.dumps(dict, 3) + state, b".z" + zlib.compress(record, 0), b""):
         assert not is_instance_record(other, wanted)
     assert may_have_attribute(record, "size") and not may_have_attribute(record, "weight")
+
+
+BLOB_SPELLINGS = [Blob, (Blob, None), (Blob, ()), (("ZODB.blob", "Blob"), None), (("ZODB.blob", "Blob"), ())]
+PYTHON_2_BLOBS = [b"((U\tZODB.blobq\x01U\x04Blobq\x02tNt.", b"((S'ZODB.blob'\np1\nS'Blob'\np2\ntNt."]
+
+
+def test_a_blob_is_recognized_in_each_spelling_that_zodb_loads():
+    reader = ObjectReader(factory=lambda _, module, name: find_global(module, name))
+    for first in [pickle.dumps(each, number) for each in BLOB_SPELLINGS for number in range(4)] + PYTHON_2_BLOBS:
+        assert type(reader.getGhost(record := first + b"N.")) is Blob
+        assert is_blob_record(record) and may_have_blob(b".z" + zlib.compress(record)), first
+        assert summarize(record).class_name == "ZODB.blob.Blob", first
