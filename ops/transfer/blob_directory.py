@@ -15,6 +15,8 @@ from raftstorage.proto.util.files import make_directory_durably, open_durably, s
 from ZODB.blob import BLOB_SUFFIX, LAYOUT_MARKER, FilesystemHelper
 from ZODB.POSException import POSKeyError
 
+from .passwords import mask_location
+
 #: Identifies the storage for which an export is about to write or delete blobs, until it has committed a blob.
 #: Further lines have the names of the blob files that the directory already had.
 CLAIM_FILE = ".raftstorage-export"
@@ -86,9 +88,9 @@ def require_unused(blob_dir: Path, storage_name: str) -> None:
     """
     if (found := next(_walk_blobs(blob_dir), None)) and not _is_claimed_by(blob_dir, storage_name):
         raise CommandError(
-            f"cannot use the blob directory {blob_dir} for {storage_name}: that directory already has files that "
-            f"could be lost, such as {Path(*found)}. Check both paths, and give a new storage a new blob "
-            "directory",
+            f"cannot use the blob directory {blob_dir} for {mask_location(storage_name)}: that directory already "
+            f"has files that could be lost, such as {Path(*found)}. Check both paths, and give a new storage a "
+            "new blob directory",
             2,
         )
 

@@ -14,7 +14,7 @@ from raftstorage.client import ClientDisconnected, ClientStorage
 from raftstorage.client.cluster import Call
 from raftstorage.client.cluster.calls import gc_marker
 from raftstorage.client.cluster.calls.blobs import crc32c
-from raftstorage.client.cluster.calls.filling import require_complete
+from raftstorage.client.cluster.calls.filling import begin_filling, read_fill_state, require_complete
 from raftstorage.client.cluster.calls.times import copy_periods, read_storage_periods
 from raftstorage.client.errors import RequestRefused
 from raftstorage.client.storage.commit.gaps import end_copy
@@ -23,7 +23,7 @@ from raftstorage.client.storage.history.transaction_reader import TransactionRea
 from raftstorage.ops.connect.ancestry import may_have_collected, read_position
 from raftstorage.ops.connect.clusters import open_or_connect
 from raftstorage.ops.output.errors import CommandError
-from raftstorage.proto import BLOB_CHUNK_BYTES
+from raftstorage.proto import BLOB_CHUNK_BYTES, FILLING_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.epochs import NO_POSITION, Position
 from raftstorage.proto.tids import Z64
@@ -148,6 +148,17 @@ class ClusterEndpoint(ClientEndpoint):
         """Return whether a pack may have removed objects after the position `since`."""
         with zodb_errors():
             return may_have_collected(self.storage.cluster, since)
+
+    def is_copy_finished(self) -> bool:
+        """Return whether the nodes have recorded that no copy is unfinished. Older nodes cannot record that."""
+        with zodb_errors():
+            cluster = self.storage.cluster
+            return not read_fill_state(cluster).is_filling and cluster.limits.level >= FILLING_LEVEL
+
+    def reopen_copy(self) -> None:
+        """Record that the copy is unfinished, until `end_copy`."""
+        with zodb_errors():
+            begin_filling(self.storage.cluster)
 
     def own_pack_tid(self) -> bytes:
         return bytes(self.storage.lastPack())

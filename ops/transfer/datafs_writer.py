@@ -18,6 +18,7 @@ from .blob_directory import prepare_blob_directory, remove_staged_blobs
 from .datafs_reader import DataFile, NotADataFile, Progress, ignore_progress
 from .filestorage import has_data, lock_error, require_intact
 from .kinds import identify_storage
+from .passwords import mask_location
 from .receipt import ReceiptFile
 from .targets import Target
 
@@ -39,7 +40,7 @@ def open_datafs_target(path: Path, blob_dir: Path | None) -> Iterator[Target]:
     Raises CommandError, without changing the target, if it cannot be written to.
     """
     if not path.absolute().parent.is_dir():
-        raise CommandError(f"no such directory: {path.absolute().parent}", 2)
+        raise CommandError(f"no such directory: {mask_location(str(path.absolute().parent))}", 2)
     if path.exists() and not _is_placeholder(path):
         _prepare_existing(path)
         require_intact(path)

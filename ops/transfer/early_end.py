@@ -17,7 +17,8 @@ from raftstorage.proto.tids import next_tid
 from ZODB.POSException import UndoError
 
 from .endpoints import Endpoint
-from .zeo_records import MIN_UNDO_PAGE_ENTRIES, PLAIN_PATH_ADVICE, find_zeo_client, read_undo_log
+from .kinds import StorageKind
+from .zeo import MIN_UNDO_PAGE_ENTRIES, PLAIN_PATH_ADVICE, read_undo_log
 
 
 def read_to_end(endpoint: Endpoint, transactions: Iterator[Any], start: bytes, stop: bytes) -> Iterator[Any]:
@@ -43,7 +44,7 @@ def read_to_end(endpoint: Endpoint, transactions: Iterator[Any], start: bytes, s
 
 def _find_transaction(endpoint: Endpoint, start: bytes, stop: bytes) -> bytes | None:
     """Return the tid of any transaction from `start` to `stop`. Searches from the end, behind any damage."""
-    for candidate in (stop, *_list_undoable_tids(endpoint.storage), start):
+    for candidate in (stop, *_list_undoable_tids(endpoint.kind), start):
         if start <= candidate <= stop and (found := next(endpoint.transactions(candidate), None)) is not None:
             # The records repeat the tid, which may be corrupt in the header.
             tid: bytes = next(iter(found), found).tid
@@ -52,9 +53,9 @@ def _find_transaction(endpoint: Endpoint, start: bytes, stop: bytes) -> bytes | 
     return None
 
 
-def _list_undoable_tids(storage: Any) -> list[bytes]:
+def _list_undoable_tids(kind: StorageKind) -> list[bytes]:
     """Return the latest tids of a ZEO server's undo log, which FileStorage reads backwards from its end."""
-    if (client := find_zeo_client(storage)) is not None:
+    if kind.has_undo_log:
         with suppress(UndoError):  # a pack is running
-            return [tid for tid, _ in islice(read_undo_log(client), MIN_UNDO_PAGE_ENTRIES)]
+            return [tid for tid, _ in islice(read_undo_log(kind.inner), MIN_UNDO_PAGE_ENTRIES)]
     return []

@@ -58,6 +58,11 @@ def export_database(
     elif since != Z64:
         first = next(source.transactions(Z64, outcome.last), None)
         outcome.has_beginning = first is None or since <= first.tid
+    if start <= outcome.last and target.storage.isReadOnly():
+        raise CommandError(
+            f"cannot export to {target.name}: the storage is read-only. Remove `read-only true` from its section "
+            "or `read_only` from its URI, and use an account and a server that allow writes. Nothing was written"
+        )
     target.sync_existing_files(may_be_interrupted=may_be_interrupted)
     if target.receipt_file is not None:
         target.receipt_file.remove_if_invalid()

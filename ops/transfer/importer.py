@@ -7,6 +7,7 @@ from collections import deque
 from raftstorage.client.backup.storage import get_archive
 from raftstorage.ops.backups.backup_set import is_backup_set
 from raftstorage.ops.backups.restore import skip_issued_oids
+from raftstorage.ops.output.errors import CommandError
 from raftstorage.ops.output.progress import track_bytes
 from raftstorage.proto.epochs import NO_POSITION, Ancestry, Position, compare_epochs
 from raftstorage.proto.tids import Z64, next_tid
@@ -14,11 +15,13 @@ from raftstorage.proto.tids import Z64, next_tid
 from . import copy
 from .clusters import ClusterEndpoint
 from .copy import CopyResult
+from .cross_check import cross_check
 from .endpoints import Endpoint
-from .kinds import Family
+from .kinds import Family, StorageKind
 from .receipt import Receipt
 from .resume import ResumeCheck
 from .resume_rules import Comparison, Proof, decide_resume
+from .zeo_records import check_new_records
 
 
 def import_database(
@@ -39,7 +42,8 @@ def import_database(
 
     Raises:
         CommandError: The target is not an earlier state of the source (exit code 2; nothing was written), a
-            transaction was rejected, the source ended early, or the comparison found a difference.
+            transaction was rejected, the source ended early or has omitted an object, or the
+            comparison found a difference.
     """
     outcome = copy.begin_copy(source, cluster)
     position, start = cluster.position(), next_tid(outcome.resumed_after)
@@ -48,12 +52,19 @@ def import_database(
         _check_earlier_import(check, cluster, position, same_database=same_database)
         if source.kind.family is Family.DATA_FILE:
             _find_earlier_corruptions(source, check.file_receipt, outcome, verify=bool(verify))
+    is_finished = outcome.resumed_after != Z64 and cluster.is_copy_finished()
+    needs_cross_check = _needs_cross_check(source.kind, is_finished=is_finished, verify=bool(verify))
     with copy.convert_value_errors():
+        if is_finished and start <= outcome.last and source.kind.may_omit_records:
+            notes = check_new_records(source, outcome.resumed_after, outcome.last)
+            outcome.notes += [] if needs_cross_check else notes
         copy.copy_settings(source, cluster, outcome)
         if start <= outcome.last:
             copy.copy_transactions(source, cluster, start, outcome, current_only)
         if source.kind.family is Family.BACKUP:
             skip_issued_oids(get_archive(source.storage), cluster.storage.cluster)
+        if needs_cross_check:
+            _cross_check_or_reopen(source, cluster, position, outcome)
         cluster.end_copy()  # also without new transactions: an earlier run may have been interrupted just here
         copied_at = cluster.position()  # the receipt must not cover a pack that follows the next check
         if cluster.may_have_collected(position):
@@ -71,6 +82,27 @@ def import_database(
         )
     copy.save_receipt(source, position, copied_at, outcome)
     return outcome
+
+
+def _needs_cross_check(kind: StorageKind, *, is_finished: bool, verify: bool) -> bool:
+    # RelStorage's iterator raises an error if a query fails, and its index would lengthen the downtime of a move.
+    return not kind.has_own_reader and (not is_finished or (verify and kind.family is not Family.RELSTORAGE))
+
+
+def _cross_check_or_reopen(
+    source: Endpoint, cluster: ClusterEndpoint, before: Position, outcome: CopyResult
+) -> None:
+    """Run the cross-check. A copy that fails it is unfinished, so that every later run checks it again."""
+
+    def read_collected_tid() -> bytes:
+        return cluster.own_pack_tid() if outcome.lacks_garbage or cluster.may_have_collected(before) else Z64
+
+    try:
+        outcome.notes += cross_check(source, cluster, outcome.last, read_collected_tid)
+    except CommandError:
+        if cluster.position().last_tid <= outcome.last:  # otherwise an application has taken the database over
+            cluster.reopen_copy()
+        raise
 
 
 def _check_earlier_import(

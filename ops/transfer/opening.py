@@ -18,8 +18,9 @@ from .clusters import ClientEndpoint
 from .datafs_reader import NotADataFile
 from .datafs_writer import is_data_file, open_datafs_target
 from .endpoints import BackupEndpoint, Endpoint, FileEndpoint
-from .kinds import Family, identify_storage
+from .kinds import Family, StorageKind, identify_storage
 from .locations import Usage, is_uri, open_storage
+from .passwords import mask_location
 from .receipt import ReceiptFile
 from .targets import Target
 
@@ -36,14 +37,15 @@ def open_source(text: str, blob_dir: Path | None = None, wait_timeout: float | N
         return BackupEndpoint(text)
     if not is_uri(text):
         if not path.is_file():
-            raise CommandError(f"no such file: {text}", 2)
+            raise CommandError(f"no such file: {mask_location(text)}", 2)
         with suppress(NotADataFile):
             return FileEndpoint(path, blob_dir)
     with ExitStack() as stack:
         kind = identify_storage(open_storage(text, wait_timeout, Usage()))
         endpoint = stack.enter_context((ClientEndpoint if kind.is_plain(Family.CLUSTER) else Endpoint)(text, kind))
         if not IStorageIteration.providedBy(kind.storage):
-            raise CommandError(f"cannot copy from {text}: the storage has no iterator", 2)
+            raise CommandError(f"cannot copy from {endpoint.name}: the storage has no iterator", 2)
+        _warn_if_untested(endpoint.name, [each for each in kind.list_layers() if not each.is_tested])
         blob_settings = ""
         if not kind.accepts_blob_dir:
             _decline_blob_dir(endpoint, blob_dir)
@@ -70,6 +72,7 @@ def open_target(
     if not kind.accepts_blob_dir:
         target = (ClientEndpoint if kind.is_plain(Family.CLUSTER) else Target)(text, kind)
         _decline_blob_dir(target, blob_dir, is_zeo_target=kind.is_plain(Family.ZEO))
+        _warn_if_untested(target.name, [] if kind.is_tested and kind.family is not Family.PGJSONB else [kind])
         return target
     if blob_dir is not None:
         with ExitStack() as stack:
@@ -78,6 +81,15 @@ def open_target(
             kind = identify_storage(BlobStorage(str(blob_dir), storage))
             stack.pop_all()
     return Target(text, kind)
+
+
+def _warn_if_untested(name: str, kinds: list[StorageKind]) -> None:
+    if classes := ", ".join(f"{type(each.storage).__module__}.{type(each.storage).__name__}" for each in kinds):
+        echo(
+            f"warning: {name} is an untested kind of storage for this command ({classes}). Use --verify, and test "
+            "the application on the copy before you delete the original",
+            err=True,
+        )
 
 
 def _decline_blob_dir(endpoint: Endpoint, blob_dir: Path | None, *, is_zeo_target: bool = False) -> None:

@@ -34,17 +34,17 @@ from .transactions import last_records
 class Target(Endpoint):
     """An endpoint to which transactions are written."""
 
-    def __init__(self, name: str, kind: StorageKind) -> None:
-        super().__init__(name, kind)
+    def __init__(self, location: str, kind: StorageKind) -> None:
+        super().__init__(location, kind)
         storage = kind.storage
         with self._closing as stack:
             if not IStorageRestoreable.providedBy(storage):
                 raise CommandError(
-                    f"cannot copy transactions to {name}: the storage does not support restore()", 2
+                    f"cannot copy transactions to {self.name}: the storage does not support restore()", 2
                 )
             if self._has_blob_directory() and IBlobStorageRestoreable.providedBy(storage) and self._is_empty():
                 *data_files, blob_dir = self.list_local_paths()
-                owner = str(data_files[0]) if data_files else name
+                owner = str(data_files[0]) if data_files else location
                 require_unused(blob_dir, owner)
                 write_claim(blob_dir, owner)
             self._closing = stack.pop_all()

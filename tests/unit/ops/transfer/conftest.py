@@ -5,9 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
+from uuid import uuid4
 
 import pytest
 from raftstorage.client import ClientStorage
+from raftstorage.client.cluster.catalog import Catalog
 
 from tests.unit.ops.transfer.files import content
 
@@ -16,6 +18,17 @@ from tests.unit.ops.transfer.files import content
 def db_address(tmp_path: Path) -> str:
     """The address of an embedded database."""
     return f"embedded:{tmp_path}/database"
+
+
+@pytest.fixture
+def create_database(shared_nodes: Any) -> Callable[[], str]:
+    """Return a function that creates a database on running nodes. It opens faster than an embedded database."""
+
+    def create() -> str:
+        Catalog(shared_nodes.addresses).create(name := f"db-{uuid4().hex}")
+        return f"{shared_nodes.addresses}/{name}"
+
+    return create
 
 
 @pytest.fixture

@@ -25,7 +25,7 @@ from ZODB.POSException import UndoError
 from ZODB.utils import load_current, p64
 
 from tests.unit.ops.transfer.files import append_changes, content, content_of, make_datafs, run_export, run_import
-from tests.unit.ops.transfer.histories import pickle_references, write_history
+from tests.unit.ops.transfer.histories import copy_between, pickle_references, write_history
 
 pytestmark = pytest.mark.integration
 
@@ -235,3 +235,14 @@ def test_one_replica_does_not_decide_that_a_source_is_complete(tmp_path, db_addr
     monkeypatch.setattr("raftstorage.client.cluster.calls.filling.read_fill_state", mock_stale_replica)
     with pytest.raises(Exception, match="has not finished"):
         run_export(tmp_path / "out.fs", db_address)
+
+
+@pytest.mark.parametrize("kind", ["filestorage", "relstorage"])
+def test_a_read_only_target_can_be_verified_but_not_updated(kind, tmp_path, config, relstorage):
+    section = f"<filestorage>\npath {tmp_path}/old.fs\n</filestorage>"
+    target = Path(relstorage("old") if kind == "relstorage" else config(section))
+    copy_between(source := write_history(tmp_path / "Data.fs", "1: 0"), target)
+    target.write_text(target.read_text().replace(f"<{kind}>", f"<{kind}>\nread-only true"))
+    assert copy_between(source, target, verify=True).compared.records == 1
+    with pytest.raises(CommandError, match=r"is read-only\. Remove `read-only true`"):
+        copy_between(write_history(source, "2: 0"), target)

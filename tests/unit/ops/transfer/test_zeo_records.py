@@ -1,4 +1,4 @@
-"""A copy from a ZEO server stores no transaction whose records the server has omitted.
+"""An import through ZEO does not succeed while it lacks an object that the server has omitted.
 
 The oracle is the server's file before it was damaged.
 """
@@ -6,6 +6,7 @@ The oracle is the server's file before it was damaged.
 import base64
 import time
 from contextlib import closing, contextmanager
+from datetime import date
 from pathlib import Path
 from unittest import mock
 
@@ -13,22 +14,24 @@ import pytest
 import ZEO
 import ZODB.config
 from persistent.mapping import PersistentMapping
+from raftstorage.client import ClientStorage
 from raftstorage.ops.output.errors import CommandError
-from raftstorage.ops.transfer.exporter import export_database
-from raftstorage.ops.transfer.opening import open_source, open_target
-from raftstorage.ops.transfer.zeo_records import read_undo_log, require_all_records
-from zc.zlibstorage import compress
-from ZODB.Connection import TransactionMetaData
+from raftstorage.ops.transfer.clusters import ClusterEndpoint
+from raftstorage.ops.transfer.importer import import_database
+from raftstorage.ops.transfer.opening import open_source
+from raftstorage.ops.transfer.zeo import read_undo_log
+from ZEO.asyncio.client import Protocol
+from ZEO.ClientStorage import ClientStorage as ZeoClient
 from ZODB.FileStorage import FileIterator, FileStorage
-from ZODB.FileStorage.format import DATA_HDR_LEN
 from ZODB.POSException import UndoError
 from ZODB.TimeStamp import TimeStamp
-from ZODB.utils import p64
 
-from tests.unit.ops.transfer.files import content, content_of, offsets
-from tests.unit.ops.transfer.histories import make_tid, write_history
+from tests.unit.ops.transfer.files import content, content_of, offsets, run_import
+from tests.unit.ops.transfer.histories import copy_between, make_tid, write_history
 
-FILE, COPY = Path("Data.fs"), Path("copy.fs")
+pytestmark = pytest.mark.integration
+
+FILE = Path("Data.fs")
 SECTION = "<filestorage>\n path Data.fs\n</filestorage>"
 ZLIB = "%import zc.zlibstorage\n<zlibstorage>\n{}\n</zlibstorage>"
 SERVER_ZLIB = ZLIB.replace("zlibstorage>", "serverzlibstorage>")
@@ -40,7 +43,11 @@ FIELDS = {"transaction position": 31, "version length": 33, "length": 39}
 @pytest.fixture(autouse=True)
 def directory(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setattr("os.sync", lambda: None)
+
+
+@pytest.fixture
+def db_address(create_database):
+    return create_database()
 
 
 def create_source(rng, wrapper="{}", extension=None):
@@ -71,10 +78,16 @@ def serve(server_wrapper="{}", client_wrapper="{}"):
         stop()
 
 
-def run_copy(**options):
-    COPY.touch()
-    with open_source("source.conf") as source, open_target(str(COPY)) as target:
-        return [note for note in export_database(source, target, **options).notes if "could not check" in note]
+def run_copy(db_address, **options):
+    return [note for note in run_import("source.conf", db_address, **options).notes if "could not check" in note]
+
+
+def copy_prefix(db_address, count, wrapper="{}"):
+    """Make a finished copy of the file's first transactions, without the import."""
+    Path("prefix.fs").write_bytes(FILE.read_bytes()[: offsets(FILE)[count]])
+    section = wrapper.format("<filestorage>\npath prefix.fs\nread-only true\n</filestorage>")
+    with closing(ZODB.config.storageFromString(section)) as source, closing(ClientStorage(db_address)) as target:
+        target.copyTransactionsFrom(source)
 
 
 def list_records(statuses=" p"):
@@ -88,89 +101,123 @@ def flip_bit(record, field="transaction position"):
     FILE.write_bytes(data)
 
 
-@pytest.mark.parametrize("wrapper", ["{}", ZLIB], ids=["plain", "zlib"])
-@pytest.mark.parametrize("status", [" ", "p"])
-def test_every_run_stops_before_an_incomplete_transaction(status, wrapper, rng, pytestconfig):
-    create_source(rng, wrapper)
+def list_current(transactions):
+    records = {oid: (tid, data) for each in transactions for oid, tid, data, _ in each[-1]}
+    return {oid: record for oid, record in records.items() if record[1]}
+
+
+@pytest.mark.parametrize("is_later_run", [False, True], ids=["first", "later"])
+def test_random_damage_never_gives_a_success_without_an_object(is_later_run, create_database, rng, pytestconfig):
+    create_source(rng)
+    intact, expected = FILE.read_bytes(), list_current(content_of(FILE))
+    damages = [(at, bytes(size)) for at in offsets(FILE)[-12:] for size in (8, 23)]
+    damages += [(each.pos + 24, bytes(8)) for each in list_records()[-24:]]
+    for at, zeros in damages if pytestconfig.option.thorough else rng.sample(damages, 3):
+        address = create_database()
+        if is_later_run:
+            copy_prefix(address, -14)
+        with serve():
+            FILE.write_bytes(intact[:at] + zeros + intact[at + len(zeros) :])
+            for _ in ("run", "repetition"):
+                try:
+                    assert run_copy(address), "a note must name what was not checked"
+                except CommandError:
+                    continue
+                with closing(ClientStorage(address)) as copy:
+                    assert expected.items() <= list_current(content(copy.iterator())).items(), at
+                break
+            FILE.write_bytes(intact)
+
+
+@pytest.mark.parametrize("size", [8, 23], ids=["tid", "header"])
+@pytest.mark.parametrize("is_later_run", [False, True], ids=["first", "later"])
+def test_a_skipped_transaction_is_refused_by_every_run(size, is_later_run, db_address):
+    """FileStorage searches backwards for a tid in the later half of its time span, and stops at the damage."""
+    late = 1 << 40
+    write_history(FILE, f"1: 0; {late}: 1; {late + 10_000}: 2; {late + 20_000}: 3; {late + 30_000}: 4")
+    if is_later_run:
+        copy_prefix(db_address, 2)
+    with serve(), FILE.open("r+b", buffering=0) as file:
+        file.seek(offsets(FILE)[2])
+        file.write(bytes(size))
+        for _ in range(2):
+            with pytest.raises(CommandError, match="plain path"):
+                run_copy(db_address)
+
+
+@pytest.mark.parametrize(
+    ("server", "client", "reads_index", "note"),
+    [
+        pytest.param("{}", "{}", False, "", id="plain"),
+        pytest.param("{}", ZLIB, False, "", id="compressing client"),
+        pytest.param(SERVER_ZLIB, ZLIB, False, "", id="serverzlibstorage"),
+        pytest.param(ZLIB, "{}", False, "compresses them. --verify", id="compressing server"),
+        pytest.param(HEX, "{}", True, "deleted objects", id="expanding server"),
+    ],
+)
+def test_an_intact_server_is_copied(server, client, reads_index, note, db_address, stored, rng):
+    create_source(rng, wrapper := server if client == "{}" else client)
+    copy_prefix(db_address, -22, wrapper)
+    iternext = FileStorage.record_iternext
+    with (
+        mock.patch.object(FileStorage, "record_iternext", autospec=True, side_effect=iternext) as index,
+        serve(server, client),
+    ):
+        assert [note in each for each in run_copy(db_address)] == [True] * bool(note)
+        assert index.called == reads_index
+        (unchecked,) = run_copy(db_address, verify=True)
+        assert "old revisions" in unchecked and "plain path" in unchecked and index.called
     with closing(ZODB.config.storageFromString(wrapper.format(SECTION))) as storage:
-        expected, records = content(storage.iterator()), list_records(status)
-    with serve(client_wrapper=wrapper):
-        for record in records if pytestconfig.option.thorough else rng.sample(records, 2):
-            flip_bit(record, field := rng.choice(["transaction position", "length"]))
-            for _ in ("first", "resumed"):
-                with pytest.raises(CommandError, match=rf"omitted .* {record.tid.hex()}.*plain path"):
-                    run_copy(verify=False)
-            assert content_of(COPY) == [each for each in expected if each[0] < record.tid]
-            flip_bit(record, field)
-            for each in Path().glob("copy.fs*"):
-                each.unlink()
-        assert run_copy() == []
-    assert content_of(COPY) == expected
+        assert stored() == content(storage.iterator())
 
 
-@pytest.mark.parametrize("later", ["1", "1-"], ids=["replaced", "deleted"])
-@pytest.mark.parametrize("case", ["plain", "extension", "packed", "resumed during a pack"])
-def test_an_omitted_revision_that_is_no_longer_current_is_found(case, later, monkeypatch):
-    history = f"1p: 0; 2{'p' if case == 'packed' else ''}: 2 1; 3: {later}"
-    write_history(FILE, history, extension={"key": 1} if case == "extension" else None)
-    if case == "resumed during a pack":
-        write_history(COPY, "1p: 0")
+def test_the_requests_of_a_repetition_do_not_grow_with_the_database(create_database, monkeypatch):
+    monkeypatch.setattr("raftstorage.ops.transfer.resume.OVERLAP_TRANSACTIONS", 2)
+    counts, call = [], Protocol.call_sync
+    for size in (25, 100):
+        FILE.unlink(missing_ok=True)
+        write_history(FILE, ";".join(f"{number}: {number}" for number in range(size)))
+        copy_prefix(address := create_database(), -3)
+        with serve(), mock.patch.object(Protocol, "call_sync", autospec=True, side_effect=call) as requests:
+            run_copy(address)
+        counts.append(requests.call_count)
+    assert counts[0] == counts[1]
+
+
+def test_a_first_run_does_not_read_the_undo_log(db_address):
+    write_history(FILE, "1p: 0; 2: 1 2 3; 3: 1- 3-")
+    with mock.patch.object(FileStorage, "undoLog") as undo_log, serve():
+        assert len(run_copy(db_address)) == 1
+    undo_log.assert_not_called()
+
+
+@pytest.mark.parametrize("later", ["3", "1"], ids=["current", "replaced"])
+@pytest.mark.parametrize("case", ["plain", "key", "size", "id", "packed", "during a pack", "wrapper"])
+def test_a_later_run_writes_nothing_if_a_new_record_is_omitted(case, later, db_address, stored, monkeypatch):
+    extension = {case: 40} if case in ("key", "size", "id") else None
+    write_history(FILE, f"1p: 0; 2{'p' if case == 'packed' else ''}: 2 1; 3: {later}", extension=extension)
+    copy_prefix(db_address, 1)
+    if case == "during a pack":
         monkeypatch.setattr(FileStorage, "undoLog", mock.Mock(side_effect=UndoError("mock pack")))
-    with serve():
+    with serve(SERVER_ZLIB if case == "wrapper" else "{}"):
         flip_bit(list_records()[2])
-        with pytest.raises(CommandError, match=f"omitted .* {make_tid(2).hex()}"):
-            run_copy()
+        with pytest.raises(CommandError, match=f"omitted .* {make_tid(2).hex()}. Nothing was written.*plain path"):
+            run_copy(db_address)
+    assert len(stored()) == 1
 
 
-def test_an_object_that_the_server_cannot_load_is_not_the_end_of_its_index():
+def test_an_object_that_the_server_cannot_load_is_not_the_end_of_its_index(db_address):
     write_history(FILE, "1p: 0 2 1")
     with serve():
         _, first, second = list_records()
         flip_bit(first)  # the iterator ends the transaction here
         flip_bit(second, "version length")
         with pytest.raises(CommandError, match="loading its objects failed"):
-            run_copy()
-
-
-@pytest.mark.parametrize("method", ["undoLog", "record_iternext"])
-def test_packed_transactions_count_as_checked_only_with_the_undo_log_and_the_index(method, monkeypatch):
-    write_history(FILE, "1p: 0")
-    monkeypatch.setattr(FileStorage, method, mock.Mock(side_effect=UndoError("mock failure")))
-    with serve():
-        (note,) = run_copy()
-    assert "of 1 transaction" in note
-
-
-def test_a_read_error_is_not_the_end_of_the_index(monkeypatch):
-    write_history(FILE, "1p: 0 1")
-    results = [(p64(0), make_tid(1), b"", p64(1)), OSError("mock failure")]
-    monkeypatch.setattr(FileStorage, "record_iternext", mock.Mock(side_effect=results))
-    with serve(), pytest.raises(CommandError, match="loading its objects failed"):
-        run_copy()
-
-
-@pytest.mark.parametrize("key", ["id", "size"])
-def test_an_extension_does_not_give_an_emptied_transaction_a_matching_size(key):
-    write_history(FILE, "1: 0", extension={key: 40})
-    with serve():
-        flip_bit(list_records()[0])
-        with pytest.raises(CommandError, match="omitted"):
-            run_copy()
+            run_copy(db_address)
 
 
 def make_entry(tid, size):
     return {"id": base64.b64encode(tid), "time": TimeStamp(tid).timeTime(), "size": size}
-
-
-def test_the_size_of_a_removed_transaction_does_not_count_for_the_next_transaction(monkeypatch):
-    write_history(FILE, "2: 0")
-    header_bytes = list_records()[0].pos - offsets(FILE)[0]
-    mock_log = [make_entry(make_tid(1), header_bytes)]
-    monkeypatch.setattr(FileStorage, "undoLog", lambda _, first, last: mock_log[first:])
-    with serve():
-        flip_bit(list_records()[0])
-        with pytest.raises(CommandError, match="omitted"):
-            run_copy(verify=False)
 
 
 def test_the_undo_log_is_read_without_repetitions_and_values_from_extensions():
@@ -181,94 +228,51 @@ def test_the_undo_log_is_read_without_repetitions_and_values_from_extensions():
     assert found == list(zip(sizes, [100, 0, 0, 0], strict=True))
 
 
-@pytest.mark.parametrize("remaining", ["", "2: 0"], ids=["none", "later"])
-def test_a_transaction_that_a_pack_removes_during_its_check_counts_as_unchecked(remaining):
-    write_history(FILE, "1: 0")
-    packed, notes = write_history(Path("packed.fs"), remaining), []
-    with serve(client_wrapper=ZLIB), open_source("source.conf") as source:
-        source.storage.base.iterator = mock.Mock(return_value=FileIterator(str(packed)))
-        assert len(list(require_all_records(source, FileIterator(str(FILE)), make_tid(1), notes))) == 1
-    assert "of 1 transaction" in notes[0]
-
-
-def test_an_iteration_that_ends_one_tid_early_fails():
+def test_an_iteration_that_ends_one_tid_early_fails(db_address):
     data = bytearray(write_history(FILE, "1: 0; 2: 0").read_bytes())
     data[offsets(FILE)[-1]] ^= 0x40  # the header's tid is now beyond the end
     with serve():
         FILE.write_bytes(data)
         with pytest.raises(CommandError, match="its iteration ended"):
-            run_copy()
-
-
-def test_verify_finds_what_an_earlier_copy_has_missed(rng):
-    create_source(rng)
-    with serve():
-        flip_bit(list_records()[-1])
-        with closing(FileStorage(str(COPY))) as storage:
-            storage.copyTransactionsFrom(FileIterator(str(FILE)))
-        with pytest.raises(CommandError, match="omitted"):
-            run_copy(verify=True)
+            run_copy(db_address)
 
 
 @pytest.mark.parametrize("keeps_history", [True, False])
-def test_a_server_with_relstorage_needs_no_check(keeps_history):
+def test_a_server_with_relstorage_is_checked_without_its_index(keeps_history, db_address):
     pytest.importorskip("relstorage")
     options = f"keep-history {keeps_history}\n<sqlite3>\ndata-dir sqlite\n</sqlite3>"
     section = f"%import relstorage\n<relstorage>\n{options}\n</relstorage>"
-    with closing(ZODB.DB(ZODB.config.storageFromString(section))) as db, db.transaction() as connection:
-        connection.root.child = PersistentMapping()
-    with serve(section):
-        assert run_copy() == []
+    Path("relstorage.conf").write_text(section)
+    copy_between(write_history(FILE, "1: 0>1>9 1 2; 2: 2- 1"), "relstorage.conf")  # with a dangling reference
+    with mock.patch.object(ZeoClient, "record_iternext") as index, serve(section):
+        (note,) = run_copy(db_address)
+    assert "has no index" in note and not index.called
 
 
-@pytest.mark.parametrize("wrapper", ["{}", SERVER_ZLIB], ids=["plain", "serverzlib"])
-def test_an_incremental_copy_does_not_read_the_index(wrapper, rng, monkeypatch):
-    create_source(rng, ZLIB)
-    COPY.write_bytes(FILE.read_bytes()[: offsets(FILE)[-22]])
-    calls = []
-    monkeypatch.setattr(FileStorage, "record_iternext", calls.append)
-    with serve(wrapper):
-        assert (run_copy(), calls) == ([], [])
-
-
-@pytest.mark.parametrize("cause", ["zlib", "hex", "size", "id", "pack"])
-def test_without_sizes_current_revisions_are_checked_and_a_note_names_the_rest(cause, rng, monkeypatch):
-    def mock_undo_log_during_pack(*_):
-        raise UndoError("Undo is currently disabled for database maintenance")
-
-    wrapper = ZLIB if "zlib" in cause else HEX if "hex" in cause else "{}"
-    create_source(rng, wrapper, {cause: 100_000})
-    if cause == "pack":
-        monkeypatch.setattr(FileStorage, "undoLog", mock_undo_log_during_pack)
-    with serve(wrapper):
-        flip_bit(record := list_records()[-1])
-        for _ in ("first", "resumed"):
-            with pytest.raises(CommandError, match="omitted"):
-                run_copy()
-        flip_bit(record)
-        assert "all old revisions and deletions of" in run_copy(verify=True)[-1]
-
-
-@pytest.mark.parametrize("is_replaced", [False, True], ids=["current", "replaced"])
-@pytest.mark.parametrize("missing_bytes", [-100, 0, 100])
-def test_a_resumed_copy_stops_whatever_size_decompression_gives(missing_bytes, is_replaced, rng):
-    def commit(*records):
-        storage.tpc_begin(transaction := TransactionMetaData())
-        for number, data in enumerate(records):
-            storage.store(p64(number), storage.lastTransaction(), data, "", transaction)
-        storage.tpc_vote(transaction)
-        storage.tpc_finish(transaction)
-
-    sent = b"x" * 1000
-    omitted = rng.randbytes(len(sent) - len(compress(sent)) - DATA_HDR_LEN + missing_bytes)
-    with closing(ZODB.config.storageFromString(ZLIB.format(SECTION))) as storage:
-        commit(b"a", b"b")
-        COPY.write_bytes(before := FILE.read_bytes())
-        commit(sent, omitted)
-        if is_replaced:
-            commit(b"c", b"d")
-    with serve(ZLIB):
-        flip_bit(list_records()[3])
+def test_a_server_inside_a_demo_storage_is_checked_by_loads(create_database):
+    write_history(FILE, "1: 0; 2: 0>1 1")
+    copy_prefix(address := create_database(), 1)
+    with serve(client_wrapper="<demostorage>\n{}\n</demostorage>"):
+        flip_bit(list_records()[-1])
+        assert "--verify checks" in run_copy(address)[0]
         with pytest.raises(CommandError, match="omitted"):
-            run_copy()
-    assert COPY.read_bytes() == before
+            run_copy(address, verify=True)
+
+
+@pytest.mark.timeout(60)
+@pytest.mark.parametrize("case", ["new", "copied", "reconnected", "unknown to the server"])
+def test_an_extension_that_zeo_cannot_send_fails_with_advice(case, db_address, wait_for):
+    extension = b"cmissing_module\nName\n." if "unknown" in case else {"day": date(2020, 1, 1)}
+    write_history(write_history(FILE, "1: 0", extension=extension), "2: 0")
+    if case == "copied":
+        copy_prefix(db_address, 1)
+    with serve(), open_source("source.conf") as source, ClusterEndpoint(db_address, 30) as cluster:
+        if case == "reconnected":
+            connection = source.storage._server.client
+            first = connection.protocol
+            connection.loop.call_soon_threadsafe(first.sm_protocol.transport.abort)
+            wait_for(
+                lambda: connection.protocol not in (first, None) and connection.operational, "a new connection"
+            )
+        with pytest.raises(CommandError, match=r"extension .* plain path"):
+            import_database(source, cluster)
