@@ -1,0 +1,1 @@
+"""Campaigns for `raftstorage import` and `raftstorage export`."""
