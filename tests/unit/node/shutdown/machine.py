@@ -3,7 +3,7 @@
 import errno
 import random
 import threading
-from contextlib import ExitStack
+from contextlib import ExitStack, nullcontext
 from dataclasses import dataclass
 from functools import partial
 from unittest import mock
@@ -86,6 +86,7 @@ class Machine(ExitStack):
 
     def __enter__(self):
         self.enter_context(mock.patch.object(startup, "open_store", self._open_store))
+        self.enter_context(mock.patch.object(startup, "open_meta_reader", self._open_meta_reader))
         self.enter_context(mock.patch.object(disk_space, "SYSTEM", SystemFiles()))  # for the ballast file
         for files in (SYSTEM, SYSTEM_FILES):
             names = [name for name in dir(files) if not name.startswith("_")]
@@ -93,7 +94,10 @@ class Machine(ExitStack):
             self.enter_context(mock.patch.dict(vars(files), methods))
         return self
 
-    def _open_store(self, *_):
+    def _open_meta_reader(self, _directory):
+        return nullcontext(partial(_Store(self).get, "meta"))
+
+    def _open_store(self, *_, **_options):
         self._store = _Store(self)
         return self._store
 
