@@ -152,7 +152,10 @@ def test_nothing_is_written_without_confirmation(shared_cluster, suffix, answer,
 
 
 def test_the_manuals_switchover_and_return(start_cluster, disk_directory, tmp_path):
-    north, south = start_cluster(1, tls=True), f"127.0.0.1:{free_ports(1)[0]}"
+    north, south = (
+        start_cluster(1, tls=True, backup=str(disk_directory / "backup")),
+        f"127.0.0.1:{free_ports(1)[0]}",
+    )
     (create,) = read_blocks("operations/drills.md", "Give the drill its own database")
     watch, switch_over, switch_back = read_blocks("operations/drills.md", "Rehearse a switchover and return")
     variables = {"north": north.addresses, "nodes": north.addresses, "south": south}
