@@ -173,7 +173,7 @@ def test_no_volume_is_deleted_while_a_follower_has_undetected_corruption(
         done = run_command("drill", "lose-disk", *where, "--yes", "--writers=1", "--json", timeout=SECONDS)
     report = json.loads(done.stdout)
     assert (done.returncode, mock.deleted, report["faults"], report["commits_lost"]) == (1, [], [], 0)
-    assert "the verification of database shop failed" in report["failures"][0]
+    assert "the disk was not deleted, because the verification" in report["failures"][0]
 
 
 def test_only_the_charts_node_pods_are_found(helm: str) -> None:
