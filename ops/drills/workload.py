@@ -230,7 +230,7 @@ def describe_writes(writers: int, database: str) -> str:
     where = f"the database {database}" if database else "the database"
     return (
         f"{format_count(writers, 'writer')} will commit to {where} under root()[{ROOT_KEY!r}]. "
-        "That key is removed at the end, and the next pack reclaims the space."
+        "That key is removed at the end, and a pack with garbage collection reclaims the space."
     )
 
 
