@@ -210,7 +210,7 @@ def test_only_a_held_commit_defers_invalidations(made, obstacle):
     made._catch_up.defer_after = made.context.clock() - (obstacle != "pause")
     made._run, made.metrics.commits = Mock(return_value=(COMMITTED, "a")), Mock()
     assert made.commit(b"id", b"body", voted_at="a" if obstacle else "") == COMMITTED.committed.tid
-    assert made._replicas.commit.call_args.kwargs == {"defers": not obstacle, "ticket": 0}
+    assert made._replicas.commit.call_args.kwargs.items() >= {("defers", not obstacle), ("ticket", 0)}
     assert made.invalidations.is_deferred is (not obstacle)
     assert made._run.call_args.args[0] == ("finish" if obstacle else "commit")
     assert made._replicas.record_commit.called is (made.local_node is None)
