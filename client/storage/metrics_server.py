@@ -11,9 +11,11 @@ from __future__ import annotations
 import errno
 import logging
 import socket
+import sys
 import threading
 from contextlib import suppress
 from pathlib import Path
+from typing import TYPE_CHECKING
 from wsgiref.simple_server import WSGIRequestHandler, WSGIServer
 
 from prometheus_client import REGISTRY, CollectorRegistry, start_http_server
@@ -22,7 +24,8 @@ from raftstorage.proto.addresses import split_address
 from raftstorage.proto.transport.sockets import close_after_fork
 from raftstorage.proto.util.forks import check_fork, register_fork_reset
 
-from .worker_metrics import WorkerRegistry
+if TYPE_CHECKING:
+    from .worker_metrics import WorkerRegistry
 
 log = logging.getLogger(__name__)
 
@@ -45,7 +48,9 @@ class _Handler(WSGIRequestHandler):
 
 def _join_workers(address: str, registry: CollectorRegistry) -> WorkerRegistry | None:
     """Return a registry of all processes that use `address`, or None if this process can serve only its own."""
-    if registry is REGISTRY and (directory := get_multiprocess_directory()):
+    if registry is REGISTRY and (directory := get_multiprocess_directory()) and sys.platform != "win32":
+        from .worker_metrics import WorkerRegistry
+
         try:
             return WorkerRegistry(Path(directory), address)
         except OSError as error:
