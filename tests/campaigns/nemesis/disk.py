@@ -16,6 +16,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 
+from raftstorage.node.snapshots.install import current_database
 from raftstorage.node.wal import format as fmt
 from raftstorage.node.wal.segment import SUFFIX
 
@@ -168,7 +169,11 @@ def flip_database(directory: Path, rng: random.Random, kind: str = ".sst") -> Fl
     def is_candidate(path: Path) -> bool:
         return path.name.startswith("MANIFEST") if kind == "MANIFEST" else path.suffix == kind
 
-    files = [path for path in (directory / "db").iterdir() if is_candidate(path) and path.stat().st_size]
+    files = [
+        path
+        for path in (directory / current_database(directory).name).iterdir()
+        if is_candidate(path) and path.stat().st_size
+    ]
     if not files:
         raise DiskError(f"{directory} holds no {kind} file")
     file = max(files, key=lambda path: (path.stat().st_mtime_ns, path.name))

@@ -17,8 +17,10 @@ from persistent.mapping import PersistentMapping
 from raftstorage.client import ClientStorage
 from raftstorage.node.engine.schema import seal, unseal
 from raftstorage.node.engine.store.rocksdb import RocksStore
+from raftstorage.node.snapshots.install import current_database
 
 from tests.support.commands import run_command
+from tests.support.polling import wait_for
 
 if TYPE_CHECKING:
     from raftstorage.ops.local import LocalCluster
@@ -236,8 +238,8 @@ def test_verify_identifies_a_node_with_a_corrupt_record(cluster: LocalCluster, d
     def write(change_it: Callable[[bytes, bytes], bytes]) -> bytes:
         """Stop the node, modify one record on its disk, and restart it. Return the record's key."""
         cluster.stop(liar)
-        (directory,) = cluster.node_directory(liar).rglob("CURRENT")
-        store = RocksStore(directory.parent)
+        directory = cluster.node_directory(liar)
+        store = RocksStore(directory / current_database(directory).name)
         key, value = list(store.scan("records", b""))[-1]
         store.write([("records", key, change_it(key, value))])
         store.flush()
@@ -261,6 +263,8 @@ def test_verify_identifies_a_node_with_a_corrupt_record(cluster: LocalCluster, d
         "the stored value is corrupt"
     ]
 
+    wait_for(lambda: (state := cluster.status(liar, 30).integrity).repairs and not state.finding, "the repair")
+
     # A wrong record with a valid checksum is detected only by comparison with the other nodes.
     write(lambda key, value: seal(unseal("records", key, original[0])[:-1] + b"!"))
     code, found = verify(cluster)
@@ -278,7 +282,7 @@ def test_verify_lists_the_records_affected_by_a_flipped_byte(cluster: LocalClust
             connection.root()[str(n)] = PersistentMapping(text=f"{n:0300}")
     objects = 501
     tid = db.lastTransaction().hex()
-    db.close()  # a load from the corrupt block would terminate the node
+    db.close()  # a load from the corrupt block would start the repair early
     assert verify(cluster)[0] == 0
     liar = (cluster.leader(timeout=30) + 1) % 3
     cluster.stop(liar)
@@ -300,8 +304,9 @@ def test_verify_lists_the_records_affected_by_a_flipped_byte(cluster: LocalClust
     assert 0 < len(named) < 100
     assert node["records"] == objects + 1 - len(named)
     assert all(f"of transaction {tid}: " in problem and "block checksum mismatch" in problem for problem in named)
+    wait_for(lambda: (state := cluster.status(liar, 30).integrity).repairs and not state.finding, "the repair")
     text = raftstorage("verify", "--addresses", cluster.addresses)
-    assert text.returncode == 1
+    assert text.returncode == 0
     assert f"node {cluster.node_id(liar)} at {cluster.address(liar)}" in text.stdout
-    assert text.stdout.count(": intact") == 2
+    assert text.stdout.count(": intact") == 3
     assert cluster.is_running(liar)

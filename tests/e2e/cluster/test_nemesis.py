@@ -17,6 +17,7 @@ from typing import Any
 
 import grpc
 import pytest
+from raftstorage.node.snapshots.install import current_database
 from raftstorage.proto import storage_pb2 as pb
 from ZODB.utils import maxtid, z64
 
@@ -123,6 +124,9 @@ def test_corrupt_table_never_yields_wrong_data(
         )
         ends.append(f"{kind} {found.offset}: {right} right, exit code {code}")
         assert code in (0, EXIT_DAMAGED, EXIT_FATAL), ends
+        if (active := database.with_name(current_database(database.parent).name)) != database:  # it was repaired
+            shutil.rmtree(intact)
+            shutil.copytree(database := active, intact)
     print(*ends, sep="\n")
     for oid in oids:
         assert storage.loadBefore(oid, maxtid) == (data[oid], tid, None)
