@@ -130,7 +130,7 @@ def identify_storage(storage: Any) -> StorageKind:
         )
     inner, family = storage, _find_family(storage)
     if family is Family.OTHER:  # a wrapper hands out the bound methods that it does not override
-        inner = getattr(getattr(storage, "server_status", None) or storage.sortKey, "__self__", storage)
+        inner = getattr(getattr(storage, "server_status", None) or storage.lastTransaction, "__self__", storage)
         family = _find_family(inner)
     kind = StorageKind(
         storage,

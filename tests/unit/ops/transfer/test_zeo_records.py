@@ -259,6 +259,14 @@ def test_a_server_inside_a_demo_storage_is_checked_by_loads(create_database):
             run_copy(address, verify=True)
 
 
+def test_a_wrapper_around_a_demo_storage_does_not_hide_its_server(db_address):
+    write_history(FILE, "1: 0>1 1")
+    with serve(client_wrapper=ZLIB.format("<demostorage>\n{}\n</demostorage>")):
+        flip_bit(list_records()[-1])
+        with pytest.raises(CommandError, match="omitted"):
+            run_copy(db_address)
+
+
 @pytest.mark.timeout(60)
 @pytest.mark.parametrize("case", ["new", "copied", "reconnected", "unknown to the server"])
 def test_an_extension_that_zeo_cannot_send_fails_with_advice(case, db_address, wait_for):
