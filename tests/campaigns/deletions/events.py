@@ -3,43 +3,60 @@
 from __future__ import annotations
 
 import multiprocessing
+import os
+import random
 import re
+import subprocess
+import tempfile
 import threading
 import time
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass, field
+from pathlib import Path
 
 import ZODB
 from BTrees.IOBTree import IOBTree
 from persistent.list import PersistentList
 from raftstorage.client import ClientStorage
+from raftstorage.client.cluster import Call
 from raftstorage.client.routing.payload import RECORDS_PER_PART
-from raftstorage.ops.local import LocalCluster
+from raftstorage.ops.local import ClusterError, LocalCluster
+from raftstorage.proto import storage_pb2 as pb
+from ZODB.blob import Blob
 
 from tests.bench.harness import cpu_seconds
+from tests.campaigns.corruption.damage import damage_file, locate
 from tests.support.membership import wait_for_role
+from tests.support.memory import read_memory_field
 from tests.support.polling import wait_for
 
 TIMEOUT_SECONDS = 3600
 COMMIT_INTERVAL_SECONDS = 0.2
-RECLAIMED = "reclaimed the disk space"
+RECLAIMED, FOUND_CORRUPT = "reclaimed the disk space", "found corrupt data"
 
 
 @dataclass
 class Result:
-    """What happened during an event. `cpu_seconds` covers the nodes that ran throughout."""
+    """What happened during an event.
+
+    `cpu_seconds` covers the nodes that ran throughout. `memory_bytes` is the highest sample of the resident
+    memory of one node with its child processes. `findings` counts the nodes that have logged corrupt data.
+    """
 
     seconds: float = 0.0
     cpu_seconds: float = 0.0
     elections: int = 0
+    memory_bytes: int = 0
+    findings: int = 0
     commit_seconds: list[float] = field(default_factory=list)
     longest_stall: str = ""
 
     def __str__(self) -> str:
         return (
-            f"{self.seconds:.1f} s, {self.cpu_seconds:.1f} CPU s, {self.elections} elections, slowest of "
+            f"{self.seconds:.1f} s, {self.cpu_seconds:.1f} CPU s, {self.memory_bytes >> 20} MiB, "
+            f"{self.elections} elections, {self.findings} findings, slowest of "
             f"{len(self.commit_seconds)} small commits {max(self.commit_seconds):.3f} s; {self.longest_stall}"
         )
 
@@ -60,6 +77,38 @@ def read_cpu_seconds(cluster: LocalCluster) -> dict[int, float]:
     return {cluster.pid(i): cpu_seconds(cluster.pid(i)) for i in cluster.members if cluster.is_running(i)}
 
 
+def read_memory(pid: int) -> int:
+    """Return the resident bytes of a process and its children. Shared libraries count once for each."""
+    with suppress(OSError, LookupError):  # the process has just ended
+        children = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
+        return read_memory_field(pid, "VmRSS") + sum(read_memory(int(child)) for child in children)
+    return 0
+
+
+@contextmanager
+def verify_repeatedly(cluster: LocalCluster) -> Iterator[None]:
+    """Run `raftstorage verify`, which includes each node's check of its disk, throughout the block."""
+    done, command = threading.Event(), [cluster.python(0), "-P", "-m", "raftstorage", "verify", cluster.addresses]
+
+    def verify_until_done() -> None:
+        while not done.is_set():
+            with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as process:
+                wait_for(lambda: done.is_set() or process.poll() is not None, "verify", TIMEOUT_SECONDS, 0.2)
+                process.kill()
+                if process.wait() >= 0:  # a pack can overtake the comparison, so only a finding is a failure
+                    print(
+                        f"{'':7}verify exited with {process.returncode}: {process.stdout.read().splitlines()[-1]}"
+                    )
+
+    with ThreadPoolExecutor(1) as pool:
+        runs = pool.submit(verify_until_done)
+        try:
+            yield
+        finally:
+            done.set()
+        runs.result()
+
+
 @contextmanager
 def measure(cluster: LocalCluster) -> Iterator[Result]:
     """Make small commits during the block, and complete the result afterwards."""
@@ -71,6 +120,9 @@ def measure(cluster: LocalCluster) -> Iterator[Result]:
             with db.transaction() as connection:
                 connection.root()["counter"][:] = [began]
             result.commit_seconds.append(time.monotonic() - began)
+            for i in cluster.members:
+                with suppress(ClusterError):  # the node is not running
+                    result.memory_bytes = max(result.memory_bytes, read_memory(cluster.pid(i)))
 
     with open_database(cluster.addresses) as db, ThreadPoolExecutor(1) as pool:
         term, cpu, logs, began = (
@@ -87,7 +139,8 @@ def measure(cluster: LocalCluster) -> Iterator[Result]:
         commits.result()
     result.seconds, result.elections = time.monotonic() - began, read_term(cluster) - term
     result.cpu_seconds = sum(used - cpu.get(pid, used) for pid, used in read_cpu_seconds(cluster).items())
-    text = "".join(new[len(old) :] for old, new in zip(logs, read_logs(cluster), strict=True))
+    added = [new[len(old) :] for old, new in zip(logs, read_logs(cluster), strict=True)]
+    result.findings, text = sum(FOUND_CORRUPT in each for each in added), "".join(added)
     stalls = [(int(found[1]), found[0]) for found in re.finditer(r"stalled for (\d+) ms.*", text)]
     result.longest_stall = max(stalls, default=(0, "no stall was logged"))[1]
 
@@ -119,6 +172,33 @@ def replace_follower(cluster: LocalCluster) -> Result:
         cluster.lose_disk(follower)
         cluster.start(follower)
         wait_for_role(cluster, follower, "voter", TIMEOUT_SECONDS)
+    return result
+
+
+def repair_leader(cluster: LocalCluster) -> Result:
+    """Damage a blob on the leader, read it there, and wait until that node has replaced its whole database.
+
+    The blob is new, because the nodes share their older files with each other and with the built site.
+    """
+    leader, data = cluster.wait_ready(), os.urandom(200_000)
+
+    def is_repaired() -> bool:
+        integrity = cluster.status(leader, timeout=30).integrity
+        return bool(integrity.repairs) and not integrity.finding
+
+    with (
+        tempfile.TemporaryDirectory() as blobs,
+        closing(ZODB.DB(ClientStorage(cluster.addresses, blob_dir=blobs))) as db,
+    ):
+        with db.transaction() as connection:
+            image = connection.root()["image"] = Blob(data)
+        db.storage.cluster.wait_for_replicas(TIMEOUT_SECONDS)
+        call = Call("load_blob", pb.LoadBlob(oid=image._p_oid, serial=db.lastTransaction()))
+        damage_file(*locate(cluster.node_directory(leader), "linked-blob", data, random.Random()), "bit")
+        with measure(cluster) as result:
+            assert db.storage.cluster.post(cluster.address(leader), call).wait(30).failure.is_corrupt
+            wait_for(is_repaired, "the repair", TIMEOUT_SECONDS, interval=0.5)
+        assert db.storage.cluster.post(cluster.address(leader), call).wait(30).blob_data.data == data
     return result
 
 
