@@ -30,7 +30,7 @@ from tests.simulation.replacement import REPLACEMENT_SCENARIO
 from tests.simulation.restores import RESTORE_SCENARIO
 from tests.simulation.shrink import describe_run, shrink
 from tests.simulation.simulation import Plan, Result, Simulation
-from tests.simulation.witnesses import WITNESS_SCENARIO
+from tests.simulation.witnesses import GROWTH_SCENARIO, WITNESS_SCENARIO
 from tests.simulation.zones import ZONE_SCENARIO
 
 console = Console()
@@ -54,7 +54,14 @@ def main(
     """Run one simulated cluster per seed, inject faults, and check every guarantee."""
     if mutant and mutant not in BY_NAME:
         raise typer.BadParameter(f"choose from: {', '.join(BY_NAME)}", param_hint="--mutant")
-    plans = RESTORE_SCENARIO, DATABASES_SCENARIO, FLOOD_SCENARIO, WITNESS_SCENARIO, RESERVATION_SCENARIO
+    plans = (
+        RESTORE_SCENARIO,
+        DATABASES_SCENARIO,
+        FLOOD_SCENARIO,
+        WITNESS_SCENARIO,
+        GROWTH_SCENARIO,
+        RESERVATION_SCENARIO,
+    )
     kinds = sorted(
         [
             *KINDS,

@@ -35,7 +35,14 @@ from tests.simulation.resource_limits import ResourceLimits
 from tests.simulation.restores import RESTORE_SCENARIO, RESTORE_SHARE, RestorePlan, Restorer, plan_restore
 from tests.simulation.subscriber import Subscriber
 from tests.simulation.tenant import Tenant
-from tests.simulation.witnesses import WITNESS_SCENARIO, WITNESS_SHARE, WitnessClient, draw_witness_faults
+from tests.simulation.witnesses import (
+    GROWTH_SCENARIO,
+    WITNESS_SCENARIO,
+    WITNESS_SHARE,
+    WitnessClient,
+    draw_growth_faults,
+    draw_witness_faults,
+)
 from tests.simulation.workload import Workload
 from tests.simulation.world import SimLoop, Violation, World
 from tests.simulation.zones import ZONE_FAULTS, ZONE_SCENARIO, check_transfers_end, draw_zones, has_leader_zone
@@ -102,6 +109,9 @@ class Plan:
             nodes = rng.choice((3, 5))
             faults = draw_witness_faults(rng, range(1, nodes + 1), 5.0)
             plan = cls(str(seed), nodes, MAX_CLIENTS, 5.0, 0.05, NetworkConditions(), faults)
+            return replace(plan, has_witnesses=True, polls_barriers=True)
+        if GROWTH_SCENARIO in only:
+            plan = cls(str(seed), 1, MAX_CLIENTS, 4.0, 0.05, NetworkConditions(), draw_growth_faults(rng))
             return replace(plan, has_witnesses=True, polls_barriers=True)
         if RESERVATION_SCENARIO in only:
             hosting = HostingPlan(("shop",), has_contenders=True)

@@ -27,7 +27,7 @@ from tests.simulation.node import SimNode, without_restart_records
 from tests.simulation.restores import RESTORE_SCENARIO
 from tests.simulation.simulation import Plan, Result, Simulation
 from tests.simulation.subscriber import Subscriber
-from tests.simulation.witnesses import WITNESS_SCENARIO
+from tests.simulation.witnesses import GROWTH_SCENARIO, WITNESS_SCENARIO
 from tests.simulation.zones import ZONE_SCENARIO
 
 SEED_COUNT = 50
@@ -179,6 +179,7 @@ def test_every_guarantee_holds() -> None:
     ("scenario", "events"),
     [
         (WITNESS_SCENARIO, ["barriers confirmed by witnesses", "barriers left unconfirmed", "membership changes"]),
+        (GROWTH_SCENARIO, ["barriers confirmed by witnesses", "membership changes"]),
         (ZONE_SCENARIO, ["leaders in their zone"]),
         (RESERVATION_SCENARIO, ["reservations not granted", "reservations abandoned", "votes turned back"]),
         (

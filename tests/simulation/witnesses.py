@@ -19,6 +19,8 @@ from tests.simulation.faults import LEADER, MEMBERSHIP, Fault, draw_faults
 
 #: The name of the scenario in `Plan.draw` and `--only`, and the share of the other runs that has such clients.
 WITNESS_SCENARIO, WITNESS_SHARE = "witnesses", 0.4
+#: The scenario in which such clients use a cluster that starts with one voter.
+GROWTH_SCENARIO = "growth"
 #: The share of the barriers whose witnesses are arbitrary nodes, as if the client's member list were outdated.
 ARBITRARY_SHARE = 0.3
 POLL_SECONDS = 0.04
@@ -38,6 +40,17 @@ def draw_witness_faults(rng: random.Random, nodes: Sequence[int], seconds: float
         ]
     others = draw_faults(rng, nodes, seconds, ("grow and cut", "membership", "hand over", "slow disk", "kill"))
     return (*faults, *others[: rng.choice((0, 4, 8))])
+
+
+def draw_growth_faults(rng: random.Random) -> tuple[Fault, ...]:
+    """Grow a cluster from one voter to three, and isolate its leader during or after the last promotion."""
+    at = 1.6 + rng.choice((0.0, 0.005, 0.02, 0.3)) + rng.uniform(0, 0.01)
+    return (
+        *(Fault(start, MEMBERSHIP, (LEADER,), 0.0, "let in", 1) for start in (0.2, 0.5)),
+        *(Fault(start, MEMBERSHIP, (LEADER,), 0.0, "promote", 0) for start in (1.2, 1.6)),
+        Fault(at, "slow the ticks of", (LEADER,), 2.0, number=5),
+        Fault(at, "split", (LEADER,), 2.0, "".join(rng.sample("1100", 4))),
+    )
 
 
 class WitnessClient(SimClient):

@@ -25,6 +25,23 @@ def test_witnesses_must_be_distinct_voters_that_complete_a_majority():
 @pytest.mark.parametrize(
     "changes",
     [
+        pytest.param({"voters": ({1, 2},)}, id="grown"),
+        pytest.param({"voters": ({1, 2}, {1})}, id="growing"),
+        pytest.param({"membership_index": 10}, id="shrinking"),
+        pytest.param({"voters": ({2},)}, id="replaced"),
+        pytest.param({"term": 4}, id="restarted"),
+        pytest.param({"commit_index": 10}, id="unapplied entry"),
+    ],
+)
+def test_only_an_established_sole_voter_needs_no_witness(changes):
+    sole = {"voters": ({1},)}
+    assert leader(**sole).can_read_with_witnesses(())
+    assert not leader(**sole | changes).can_read_with_witnesses(())
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [
         pytest.param({"role": Role.FOLLOWER}, id="deposed"),
         pytest.param({"term": 4}, id="no commit in its term"),
         pytest.param({"commit_index": 10}, id="unapplied entry"),

@@ -129,6 +129,18 @@ async def test_writes_require_a_leader() -> None:
 
 
 @run
+async def test_a_sole_voter_answers_a_barrier_without_read_index() -> None:
+    async with world() as env:
+        client = env.connect()
+        await client.hello()
+        tid = (await client.commit(1, 1)).committed.tid
+        env.driver.barrier_error = TimeoutError()
+        assert (await client.ask(read_barrier=pb.ReadBarrier())).failure.reason == pb.BUSY
+        env.driver.can_read_with_witnesses = lambda witnesses: True
+        assert (await client.ask(read_barrier=pb.ReadBarrier())).read_point == pb.ReadPoint(last_tid=tid)
+
+
+@run
 async def test_writes_in_flight_when_leadership_is_lost_have_an_unknown_outcome() -> None:
     async with world() as env:
         env.driver.held = True
