@@ -62,6 +62,8 @@ class SharedState:
 
     #: Receives the corrupt data that a read or a verification has found. None makes a corrupt read fatal.
     on_corruption: Callable[[object], None] | None = None
+    #: Whether the store's tables may be corrupt. Packs then wait, because they read every record.
+    are_tables_suspect = False
 
     def __init__(self, store: KeyValueStore) -> None:
         self.store = store

@@ -14,13 +14,16 @@ from raftstorage.node.datadir.identity import NodeIdentity
 from raftstorage.node.engine.databases import Databases
 from raftstorage.node.engine.schema import FileExtent, read_file_extent, unseal
 from raftstorage.node.engine.store.blob_files import SUFFIX, BlobFiles
-from raftstorage.node.engine.store.kv import ALL_FAMILIES, NAMED_FAMILIES, KeyValueStore
+from raftstorage.node.engine.store.kv import ALL_FAMILIES, NAMED_FAMILIES, Item, KeyValueStore
 from raftstorage.node.engine.types import EngineError, is_environment_error
+from raftstorage.node.engine.verify import scan_batches
 from raftstorage.node.wal import WalError
 from raftstorage.node.wal.check import SegmentState, check_segment
 
 #: The size of one read from a blob file, and the bytes that a check reads between two pauses.
 STEP_BYTES = 1 << 20
+#: Limits for the chunks that one iterator reads. RocksDB reads ahead only within an iterator.
+CHUNK_BATCH_ITEMS, CHUNK_BATCH_BYTES = 10_000, 16 << 20
 
 
 class CheckFailed(Exception):
@@ -55,7 +58,7 @@ class Damage:
     """The result of a check. Each text describes one finding of its kind, or is empty.
 
     Attributes:
-        tables: Damage to RocksDB's own files, which a compaction must not read.
+        tables: Damage to RocksDB's own files, which a compaction or a pack must not read.
         data: Other damage to the databases, such as in a linked blob file.
         log: Damage to the log.
         segment: The sequence number of the newest damaged segment of the log.
@@ -106,7 +109,8 @@ def _check_values(store: KeyValueStore, damage: Damage) -> Iterator[None]:
     step_bytes = 0
     for family in ALL_FAMILIES:
         has_extents = family in ("kept", NAMED_FAMILIES["kept"])
-        for key, sealed in store.scan(family, b""):
+        has_chunks = family in ("blobs", NAMED_FAMILIES["blobs"])
+        for key, sealed in _scan_chunks(store, family, damage) if has_chunks else store.scan(family, b""):
             try:
                 if not has_extents:
                     unseal(family, key, sealed)
@@ -117,6 +121,22 @@ def _check_values(store: KeyValueStore, damage: Damage) -> Iterator[None]:
             if (step_bytes := step_bytes + len(sealed)) >= STEP_BYTES:
                 step_bytes = 0
                 yield
+
+
+def _scan_chunks(store: KeyValueStore, family: str, damage: Damage) -> Iterator[Item]:
+    """Yield the chunks of blobs, and continue after one that is corrupt in a blob file of RocksDB.
+
+    Neither a compaction nor a pack reads such a chunk, so a pack can still remove it.
+    """
+
+    def record(problem: str) -> None:
+        cause = problem.partition(": ")[2].lower()
+        if ".sst" in cause or "blob" not in cause:
+            raise EngineError(problem)
+        damage.data = damage.data or describe_damage(f"in a .blob file, {problem}")
+
+    for batch in scan_batches(store, family, b"", CHUNK_BATCH_ITEMS, CHUNK_BATCH_BYTES, record):
+        yield from batch or ()
 
 
 def _check_extent(files: BlobFiles, extent: FileExtent) -> Iterator[None]:

@@ -53,6 +53,7 @@ class CorruptionMarker:
         driver.databases.shared.on_corruption = self.report
         driver.on_installed.append(self._on_installed)
         driver.on_tick.append(lambda now: self._update_compactions())
+        self._update_compactions()
 
     @property
     def finding(self) -> str:
@@ -152,8 +153,9 @@ class CorruptionMarker:
 
     def _update_compactions(self) -> None:
         is_held = self._driver.pending_io.bytes_written < max(self._hold_limits, default=0)
-        are_tables_suspect = bool(self.damage.tables) if self.is_confirmed else self.is_set
-        self._driver.databases.shared.store.pause_compactions(is_held or are_tables_suspect)
+        shared = self._driver.databases.shared
+        shared.are_tables_suspect = bool(self.damage.tables) if self.is_confirmed else self.is_set
+        shared.store.pause_compactions(is_held or shared.are_tables_suspect)
 
     def _write(self) -> None:
         with self._write_lock:

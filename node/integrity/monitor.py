@@ -152,7 +152,8 @@ class IntegrityMonitor:
             self._store_number,
             *((each.pack.version, each.packs.has_pending_removal) for each in databases.engines.values()),
         )
-        is_settled = not any(each.packs.is_removing for each in databases.engines.values())
+        is_packing = any(each.packs.is_removing for each in databases.engines.values())
+        is_settled = not is_packing or databases.shared.are_tables_suspect
         if self._marker.is_confirmed:
             is_due = is_settled and self._rechecks.is_due(contents)
         else:

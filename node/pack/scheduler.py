@@ -8,11 +8,11 @@ from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 
 from raftstorage.node.engine.types import ApplyResult
-from raftstorage.node.pack.packer import SUBSCRIBER_TIMEOUT_SECONDS, Packer, SubscriberWaitPolicy
+from raftstorage.node.pack.packer import RETRY_AFTER_MS, SUBSCRIBER_TIMEOUT_SECONDS, Packer, SubscriberWaitPolicy
 from raftstorage.node.process.stalls import timed_work
 from raftstorage.node.raft.types import Entry, Role, RoleChange
 from raftstorage.node.replica.database import DatabaseDriver
-from raftstorage.node.transactions.errors import failure_event
+from raftstorage.node.transactions.errors import busy, failure_event
 from raftstorage.node.transactions.oids import Reply
 from raftstorage.proto import GC_MARKS_LEVEL, HISTORY_LEVEL
 from raftstorage.proto import storage_pb2 as pb
@@ -124,6 +124,9 @@ class PackScheduler:
         if self._level() < HISTORY_LEVEL:
             message = "cannot pack: some members of the cluster run a version that does not support packing"
             reply(failure_event(pb.UNSUPPORTED, message))
+        elif self._driver.engine.state.shared.are_tables_suspect:
+            message = "cannot pack: the leader has found corrupt data, which would stop it. Run raftstorage status"
+            reply(pb.Event(failure=busy(message, retry_after_ms=RETRY_AFTER_MS)))
         else:
             self.packer.pack(request, self._wall_clock(), reply)
 
@@ -173,7 +176,7 @@ class PackScheduler:
         self._slices.add(self._run_slice, seconds)
 
     def _run_slice(self) -> None:
-        if not self._driver.may_write:
+        if not self._driver.may_write or self._driver.engine.state.shared.are_tables_suspect:
             self._schedule_slice(RETRY_SECONDS)
             return
         clock, is_idle = asyncio.get_running_loop().time, self._is_node_idle()

@@ -3,14 +3,18 @@
 import errno
 import json
 import os
+import time
+from contextlib import closing
 from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
+from raftstorage.client import ClientStorage
 from raftstorage.node.datadir.integrity_record import RECORD_FILE
 from raftstorage.node.engine.store.blob_files import LinkedBlobFiles
 from ZODB.blob import Blob
 from ZODB.POSException import StorageError
+from ZODB.serialize import referencesf
 
 from tests.support.polling import wait_for
 from tests.unit.node.integrity.site import IMAGES, PAGES, SECONDS, flip_bit
@@ -41,8 +45,14 @@ def test_a_corrupt_blob_in_the_log_fails_one_read_and_is_reported_across_a_resta
     assert not site.finding(1) and site.read_all() == (IMAGES, PAGES)
 
 
-def test_the_mark_clears_when_a_pack_has_removed_the_corrupt_blob(site):
-    site.damage(1, IMAGES[0])
+@pytest.mark.parametrize("suffix", [".kept", ".blob"])
+def test_the_mark_clears_when_a_pack_has_removed_the_corrupt_blob(site, monkeypatch, suffix):
+    if suffix == ".blob":
+        monkeypatch.setattr(LinkedBlobFiles, "link_segment", lambda self, source: False)
+        with site.open() as root:
+            root.images = [Blob(each) for each in IMAGES]
+        site.settle()
+    assert site.damage(1, IMAGES[0])[0].suffix == suffix
     assert not site.verify(1).digest
     site.wait_for_problem(1, ALONE)
     with site.open() as root:
@@ -66,6 +76,17 @@ def test_a_corrupt_table_is_not_compacted_and_the_other_records_stay_readable(si
         assert [each["text"] for each in root.pages[:25] + root.pages[35:]] == PAGES[:25] + PAGES[35:]
         with pytest.raises(StorageError, match="corrupt"):
             root.pages[30]["text"]
+
+
+def test_a_pack_is_refused_while_a_table_is_corrupt(site):
+    place = site.damage(1, PAGES[30])
+    assert not site.verify(1).digest
+    with closing(ClientStorage(site.nodes.addresses, wait_timeout=3)) as storage:
+        with pytest.raises(StorageError, match="cannot pack: the leader has found corrupt data"):
+            storage.pack(time.time(), referencesf)
+        flip_bit(*place)
+        assert site.verify(1).digest
+        storage.pack(time.time(), referencesf)
 
 
 HARMS = {

@@ -72,8 +72,9 @@ def loop(monkeypatch: pytest.MonkeyPatch) -> Loop:
             return lambda *_: None
 
     monkeypatch.setattr(module, "Packer", Packer)
+    engine = SimpleNamespace(state=SimpleNamespace(shared=SimpleNamespace(are_tables_suspect=False)))
     driver: Any = SimpleNamespace(
-        engine=None, propose=None, may_write=True, is_ready_leader=False,
+        engine=engine, propose=None, may_write=True, is_ready_leader=False,
         on_proposed=[], on_others_applied=[], on_role=[], on_ready=[], on_installed=[],
     )  # fmt: skip
     packs = PackScheduler(
@@ -112,5 +113,15 @@ def test_pack_waits_while_the_database_must_not_be_written(loop: Loop) -> None:
     assert loop.turn() == pytest.approx(RETRY_SECONDS)
     assert loop.now == due, "no step must run"
     loop.driver.may_write, due = True, loop.due
+    loop.turn()
+    assert loop.now > due
+
+
+def test_pack_waits_while_a_table_may_be_corrupt(loop: Loop) -> None:
+    shared, due = loop.driver.engine.state.shared, loop.due
+    shared.are_tables_suspect = True
+    loop.turn()
+    assert loop.now == due, "no step must run"
+    shared.are_tables_suspect, due = False, loop.due
     loop.turn()
     assert loop.now > due
