@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import json
 import random
+import re
 import shutil
+import socket
 import struct
 import subprocess
 from contextlib import ExitStack, closing, suppress
@@ -62,11 +64,22 @@ class Cluster(ForkedCluster):
         return self.variables.get(i, {})
 
 
+def has_free_ports(template: Path) -> bool:
+    """Return whether no other program has taken a port of a stopped cluster."""
+    try:
+        for port in re.findall(r'port": (\d+)', (template / "cluster.json").read_text()):
+            socket.create_server(("127.0.0.1", int(port))).close()
+    except OSError:
+        return False
+    return True
+
+
 def build_template(parent: Path, nodes: int, release: Release) -> Path:
-    """Return the directory of a stopped cluster whose log has only the recent items. It is built once."""
+    """Return the directory of a stopped cluster whose log has only the recent items. Cases share it."""
     built, revisions = parent / f"template-{nodes}-{release.name}", {}
-    if built.exists():
+    if built.exists() and has_free_ports(built):
         return built
+    shutil.rmtree(built, ignore_errors=True)
     shutil.rmtree(partial := parent / "partial", ignore_errors=True)
 
     def write(cluster: Cluster, kinds: dict) -> None:
