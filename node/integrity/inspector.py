@@ -73,9 +73,11 @@ class Inspector:
     async def record_result(self, damage: Damage, version: int) -> None:
         """Confirm or clear the mark, given all damage as of the marker's `version`. Raises CheckFailed."""
         if damage.finding:
-            self._marker.confirm(damage)
+            self._marker.confirm(damage, version)
             return
         async with self._installer.lock:  # a node marks itself just before it installs a corrupt snapshot
+            if self._installer.is_stopped:
+                raise CheckFailed("the node is stopping")
             try:
                 await self._marker.clear(version)
             except OSError as error:

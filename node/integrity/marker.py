@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
-from raftstorage.node.datadir.integrity_record import PREVIOUS_DATABASE, read_record, write_record
+from raftstorage.node.datadir.integrity_record import PREVIOUS_DATABASE, IntegrityRecord, read_record, write_record
 from raftstorage.node.integrity.checks import Damage
 from raftstorage.node.replica.driver import Driver
 from raftstorage.node.snapshots.files import SnapshotFiles, Worker
@@ -25,6 +25,8 @@ REPAIR_PERIOD_SECONDS = 30 * 86400
 MAX_HELD_BYTES = 128 << 20
 #: How long a node that must exit waits for its failing disk to store the finding.
 EXIT_TIMEOUT_SECONDS = 1.0
+#: How RocksDB reports that it cannot read one of its own files.
+_TABLE_ERRORS = ("Corruption:", "IO error:")
 
 
 class CorruptionMarker:
@@ -33,6 +35,7 @@ class CorruptionMarker:
     Attributes:
         damage: What the latest check of the marked node has confirmed. It is empty until such a check has ended.
         version: Grows with each report and each new database. A check clears the mark only if this is unchanged.
+        checked_version: The version at the start of the check that has found `damage`.
         changed: Set whenever the node needs a new check or a repair.
     """
 
@@ -44,11 +47,14 @@ class CorruptionMarker:
         self._files = files
         self._worker = worker
         self._now = now
-        self._record = self._saved = read_record(directory, files)
+        self._record = read_record(directory, files)
+        self._saved: IntegrityRecord | None = self._record  # None while the content of the file is unknown
         self._write_lock = threading.Lock()
         self._hold_limits: list[int] = []
         self.damage = Damage()
         self.version = 0
+        self.checked_version = 0
+        self._table_error_version = 0  # the version of the latest report about RocksDB's files
         self.changed = asyncio.Event()
         driver.databases.shared.on_corruption = self.report
         driver.on_installed.append(self._on_installed)
@@ -87,11 +93,18 @@ class CorruptionMarker:
     def report(self, finding: object) -> None:
         """Mark the node because of one detection, which a check has yet to confirm."""
         self.version += 1
+        if any(text in str(finding) for text in _TABLE_ERRORS):
+            self._table_error_version = self.version
+            self._update_compactions()
         if not self.is_database_suspect:
             log.error("found corrupt data, and will check the disk: %s", finding)
             self._set(str(finding), Damage())
 
-    def confirm(self, damage: Damage) -> None:
+    def confirm(self, damage: Damage, version: int) -> None:
+        """Record all damage as of `version`. The check says nothing about the reports that came later."""
+        if version != self.version and not damage.is_in_database:
+            return
+        self.checked_version = version
         if damage != self.damage:
             log.error("a check of the disk has confirmed corrupt data: %s", damage.finding)
             self._set(damage.finding, damage)
@@ -153,12 +166,14 @@ class CorruptionMarker:
 
     def _update_compactions(self) -> None:
         is_held = self._driver.pending_io.bytes_written < max(self._hold_limits, default=0)
+        are_tables_checked = self.is_confirmed and self.checked_version >= self._table_error_version
         shared = self._driver.databases.shared
-        shared.are_tables_suspect = bool(self.damage.tables) if self.is_confirmed else self.is_set
+        shared.are_tables_suspect = bool(self.damage.tables) if are_tables_checked else self.is_set
         shared.store.pause_compactions(is_held or shared.are_tables_suspect)
 
     def _write(self) -> None:
         with self._write_lock:
+            self._saved = None
             write_record(self._directory, record := self._record, self._files)
             self._saved = record
 

@@ -176,7 +176,7 @@ class IntegrityMonitor:
         otherwise need this node's snapshot.
         """
         driver, marker = self._driver, self._marker
-        damage, version = marker.damage, marker.version
+        damage, version = marker.damage, marker.checked_version
         if not damage.log:
             return
         await driver.in_writer(partial(self._wal.end_segment, damage.segment))
@@ -236,5 +236,9 @@ class IntegrityMonitor:
             # A node that needs a Raft snapshot has no log to replay, and that snapshot will repair it.
             if marker.is_database_corrupt and not self._installer.is_snapshot_needed:
                 self._repair_state = Situation.REPAIRING, ""
-                # The replay must begin after the damaged segments.
-                await self._repairer.repair(peer, self._wal.last_index_of(marker.damage.segment), on_switched)
+                damage = marker.damage
+                index = self._wal.last_index_of(damage.segment)  # the replay must begin after the damaged segments
+                await self._repairer.repair(peer, index, on_switched)
+                if damage.log:  # a restart must not have to wait for the next check, which can take minutes
+                    await compact_log(self._driver, self._wal, index)
+                await marker.try_to_save()

@@ -73,7 +73,9 @@ class Repairer:
             active = await self._worker.run(partial(current_database, self._installer.directory, self._files))
             spare = self._choose_spare_name(active)
             wanted = Requirements(min_index, reserve_bytes=self._disk.gauge.reserve, spare_name=spare.name)
-            fetched = await self._guard.fetch_intact(peer, wanted, is_thorough=True)
+            fetched = await self._guard.fetch_intact(
+                peer, wanted, is_thorough=True, is_in_way=lambda: self._installer.is_snapshot_needed
+            )
             target = InstalledDatabase(fetched.path.name, fetched.index, fetched.term)
             await self._install(fetched, spare if target.name == spare.name else target, on_switched)
         except TimeoutError as error:
@@ -115,8 +117,7 @@ class Repairer:
                 raise SnapshotError("this node has become the leader")
             with driver.pause_applying():  # a node that is elected now accepts no commit before the block ends
                 await self._worker.run(copy.flush)  # the log may be compacted up to the applied index
-                await self._switch(stores[1], target)
-                on_switched()
+                await self._switch(stores[1], target, on_switched)
         finally:
             for store in stores:
                 if store is not driver.databases.shared.store:
@@ -135,7 +136,9 @@ class Repairer:
             if not store.is_write_stalled:
                 copy.apply(self._wal.entries(copy.applied_index + 1, driver.applied_index + 1, REPLAY_BYTES))
 
-    async def _switch(self, store: KeyValueStore, target: InstalledDatabase) -> None:
+    async def _switch(
+        self, store: KeyValueStore, target: InstalledDatabase, on_switched: Callable[[], None]
+    ) -> None:
         """Switch on disk and then in memory. Neither a failure nor a cancellation may leave the two different."""
         is_switched = False
 
@@ -152,3 +155,4 @@ class Repairer:
         finally:
             if is_switched:
                 self._driver.replace_store(store)
+                on_switched()

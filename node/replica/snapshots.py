@@ -66,6 +66,7 @@ class SnapshotInstaller:
     Attributes:
         choose: Returns the snapshot to install for a leader's offer. By default, that is the leader's snapshot.
         lock: Held from a fetch to the end of its installation, also by a repair.
+        is_stopped: Whether `stop` was called. The log's thread may then finish an installation without the lock.
     """
 
     def __init__(
@@ -96,10 +97,12 @@ class SnapshotInstaller:
         self.choose: Callable[[FetchSnapshot], Awaitable[FetchedSnapshot]]
         self.choose = lambda offer: self.fetch(offer.from_node, Requirements())
         self.lock = asyncio.Lock()
+        self.is_stopped = False
         driver.on_fetch.append(self._on_fetch_requested)
 
     async def stop(self) -> None:
         """Cancel the fetch in progress. The data already received is kept for the next start."""
+        self.is_stopped = True
         if self._task is not None:
             self._task.cancel()
             await asyncio.gather(self._task, return_exceptions=True)
@@ -130,7 +133,7 @@ class SnapshotInstaller:
 
     def _on_fetch_requested(self, fetch: FetchSnapshot) -> None:
         self._needed = fetch
-        if self._task is not None or self.lock.locked():
+        if self._task is not None or self.lock.locked() or self.is_stopped:
             return
         if fetch.from_node == self._failed_from:
             if self._clock() < self._retry_at:
