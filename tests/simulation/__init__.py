@@ -11,6 +11,9 @@ This list says what each stand-in replaces, and which test modules cover the rea
 - `SimStore`, `MemoryStore`, `SimDatabases`
   Replaces: RocksDB and batch boundaries.
   Tests: `test_rocksdb`, `test_databases_model`.
+- `CorruptibleStore`, `CorruptibleNode`, `Databases.check`
+  Replaces: Corrupt files of RocksDB, its compactions, and the process of a check.
+  Tests: `test_check_process`, `test_containment`, `integrity/test_repair`.
 - `SimBlobFiles`
   Replaces: Hard-linked blobs, without advance links.
   Tests: `test_blob_files`, `test_chunk_store`, `test_service_blob_files`.

@@ -21,6 +21,7 @@ from tests.simulation.availability import OUTAGE_SCENARIO
 from tests.simulation.blob_workload import CARRIED_SCENARIO
 from tests.simulation.campaign import Campaign
 from tests.simulation.contenders import RESERVATION_SCENARIO
+from tests.simulation.corruption.scenario import CORRUPTION_SCENARIO
 from tests.simulation.crash_points import CRASH_POINTS, PACK_POINTS
 from tests.simulation.evidence import EVIDENCE_SCENARIO
 from tests.simulation.faults import KINDS, SCENARIOS
@@ -71,6 +72,7 @@ def main(
             REPLACEMENT_SCENARIO,
             CARRIED_SCENARIO,
             ZONE_SCENARIO,
+            CORRUPTION_SCENARIO,
             EVIDENCE_SCENARIO,
         ]
     )

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping, Sequence
 from pathlib import Path
 
 from raftstorage.node.engine.store.blob_files import SUFFIX, LogSegment
@@ -31,7 +31,7 @@ class SimBlobFiles(NoBlobFiles):
         """Link a segment. A crash before the link leaves no file, and a crash after it leaves an unreferenced
         file.
         """
-        if source.name not in self._files:
+        if self._files.get(source.name) is not self._log.linked(source.path):
             self._point("before link")
             self._files[source.name] = self._log.linked(source.path)
             self._point("after link")
@@ -47,7 +47,7 @@ class SimBlobFiles(NoBlobFiles):
     def read(self, name: str, offset: int, length: int) -> bytes:
         if name not in self._files:
             raise FileNotFoundError(name)
-        return bytes(self._files[name].content[offset : offset + length])
+        return self._files[name].read(offset, length)
 
     def sizes(self) -> dict[str, int]:
         return {name: len(file.content) for name, file in self._files.items()}
@@ -73,6 +73,20 @@ class SimBlobFiles(NoBlobFiles):
         self._disk.sync(descriptor)
         self._disk.close(descriptor)
         self._disk.sync_directory(directory)
+
+    def flip_bit(self, name: str, offset: int) -> bool:
+        """Corrupt a file, or return False if the log would take the damage for a torn write."""
+        if self._log.is_in_last_write(file := self._files[name], offset):
+            return False
+        file.flips = sorted({*file.flips, offset})
+        return True
+
+    def list_flips(self) -> dict[str, Sequence[int]]:
+        return {name: file.flips for name, file in self._files.items() if file.flips}
+
+    def set_flips(self, flips: Mapping[str, Sequence[int]]) -> None:
+        for name, file in self._files.items():
+            file.flips = flips.get(name, ())
 
     def image(self) -> BlobFileContents:
         """Return the contents of all files, as in a copy of the disk."""

@@ -5,9 +5,11 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Awaitable, Callable, Iterable
+from contextlib import suppress
 from dataclasses import dataclass, field
 
 import google_crc32c
+from raftstorage.client.errors import ClusterError
 from raftstorage.client.routing import reads
 from raftstorage.client.routing.blobs import Chunk, Upload
 from raftstorage.client.routing.retry import Call
@@ -146,6 +148,12 @@ class BlobWorkload:
             await self._carry()
         else:
             await self._upload()
+
+    async def read_all(self) -> None:
+        """Try to read each acknowledged blob."""
+        for (oid, tid), data in list(self._ledger.revisions.items()):
+            with suppress(ClusterError, Refused):
+                await self._read(oid, tid, data)
 
     async def _carry(self) -> None:
         """Carry blobs in a transaction that commits, conflicts or aborts. Some nodes may refuse to accept them."""

@@ -9,6 +9,7 @@ from functools import partial
 from raftstorage.node.raft.types import Role
 
 from tests.simulation import evidence
+from tests.simulation.corruption import scenario as corruption
 from tests.simulation.faults import LEADER, Fault
 from tests.simulation.network import Network
 from tests.simulation.node import SimNode
@@ -124,6 +125,9 @@ class FaultInjector:
             case "hand over the leadership of":
                 for node in nodes:
                     transfer_leadership(node)
+            case corruption.CORRUPT | corruption.VERIFY:
+                for node in nodes:
+                    corruption.inject_corruption(node, fault)
             case "flip a bit of":
                 for node in nodes:
                     self._flip_bit(node)

@@ -12,7 +12,6 @@ from raftstorage.node.engine.blob_data.linked_files import LinkedFiles
 from raftstorage.node.engine.types import ApplyResult, EngineError
 from raftstorage.node.raft.membership import Membership
 from raftstorage.node.raft.types import Entry, LogDiverged, Message, MessageType, Persist, Role, RoleChange
-from raftstorage.node.service.admin.applied_history import describe_applied_history
 from raftstorage.node.wal import Wal, WalError
 
 from tests.simulation.disk import LOG
@@ -133,7 +132,10 @@ class InvariantChecker:
         """Check a node that has replaced its state with a snapshot."""
         self.snapshots += 1
         applied = node.engine.applied_index
-        if applied <= self._applied[node.id]:
+        if node.is_repairing:
+            if applied != self._applied[node.id]:
+                raise Violation(f"a repair takes {node.name} from entry {self._applied[node.id]} to {applied}")
+        elif applied <= self._applied[node.id]:
             raise Violation(f"a snapshot takes {node.name} back to entry {applied}")
         self._adopt_snapshot(node)
         self._applied[node.id] = applied
@@ -148,8 +150,9 @@ class InvariantChecker:
         self._copies.add((directory, digest))
 
     def on_fetched(self, node: SimNode, directory: str, digest: bytes) -> None:
-        """Check that the fetched snapshot matches a checkpoint."""
-        if (directory, digest) not in self._copies:
+        """Check that the fetched snapshot matches a checkpoint. A repair may store it under a spare name."""
+        names = {name for name, each in self._copies if each == digest}
+        if not (directory in names or (names and node.is_repairing)):
             raise Violation(f"{node.name} accepts files for {directory} that match no checkpoint")
 
     def on_died(self, node: SimNode) -> None:
@@ -338,11 +341,9 @@ class InvariantChecker:
     def _compare_digest(self, node: SimNode) -> None:
         index = node.engine.applied_index
         try:
-            digest = node.state.digest()
+            digest = node.compute_digest()
         except EngineError as error:
             raise Violation(f"{node.name} cannot read its state at entry {index}: {error}") from error
-        if (history := describe_applied_history(node.state)) is not None:
-            digest += history.SerializeToString()  # a difference would be a false alarm in `status`
         if self.digests.setdefault(index, digest) != digest:
             raise Violation(f"the state of {node.name} at entry {index} differs from that of other nodes")
 

@@ -43,6 +43,7 @@ from raftstorage.node.replica.driver import Driver
 from raftstorage.node.replica.peer_status import PeerStatus
 from raftstorage.node.replica.snapshots import snapshot_activator
 from raftstorage.node.replica.transfer_policy import ZoneSettings
+from raftstorage.node.service.admin.applied_history import describe_applied_history
 from raftstorage.node.service.handshake import ReadShare
 from raftstorage.node.service.router import StorageRouter
 from raftstorage.node.service.storage import StorageService
@@ -62,7 +63,7 @@ from tests.simulation.log_writer import SimWriter
 from tests.simulation.model_disk import ModelDisk
 from tests.simulation.network import Network
 from tests.simulation.node_environment import Crash, ElectionTimeoutRandom, JitteryClock, Peer, SimTransport
-from tests.simulation.snapshots import DIRECTORY, POWER_CUTS, Databases, Image, SimSource, Snapshots
+from tests.simulation.snapshots import DIRECTORY, POWER_CUTS, Databases, Image, SimSource, SimWorker, Snapshots
 from tests.simulation.store import SimDatabases, SimStore
 from tests.simulation.world import Exit, SimLoop, Violation, World
 
@@ -129,6 +130,8 @@ class SimNode:
     `address`.
     """
 
+    store_type = SimStore
+    worker_type = SimWorker
     tick_seconds = 0.05
     level = SUBSCRIPTIONS_LEVEL
     reported_level = TIMELINE_FEATURE_LEVEL  # the highest feature level in its membership
@@ -191,7 +194,7 @@ class SimNode:
 
     def new_store(self, disk: ModelDisk) -> SimStore:
         """Return an empty store that writes its checkpoints to `disk`."""
-        return SimStore(
+        return self.store_type(
             lambda: self._rng.random() < 0.1,
             self.crash_point,
             lambda: self._pace_rng.random() < CONGESTED_CHANCE,
@@ -209,11 +212,16 @@ class SimNode:
     def identity(self) -> NodeIdentity:
         return self._identity
 
+    @property
+    def is_repairing(self) -> bool:
+        return self.parts._repairer.needed_index is not None
+
     def start(self) -> None:
         """Start a new incarnation. If the directory is corrupt, set `permanent_failure` instead."""
         if self.loop is not None or self.permanent_failure:
             return
         self.incarnation += 1
+        self.background_tasks: list[asyncio.Task[None]] = []
         loop = self.loop = self.world.new_loop(self.name, self._handle_exit)
         self.world.log(f"{self.name} starts, incarnation {self.incarnation}")
         try:
@@ -261,7 +269,7 @@ class SimNode:
         if restored:
             skip_terms(wal)
         self._peers, self.disk_full_peers = {}, set()
-        parts = self._assemble(durable)
+        parts = self.parts = self._assemble(durable)
         self.driver, self.disk, self.transfers = parts.driver, parts.disk, parts.transfers
         self._snapshot_service = SnapshotService(parts.snapshots)
         self.links = SimLinks(self, self._wall_clock) if self.network.has_links else None
@@ -315,7 +323,7 @@ class SimNode:
             directory=DIRECTORY,
             create_snapshot_store=snapshots.create_store,
             fetcher=snapshots.fetcher,
-            snapshot_source=lambda source, address: SimSource(self, source),
+            snapshot_source=self._create_source,
             open_store=self.databases.open_fetched,
             activate_snapshot=self._activate_snapshot,
             retention_seconds=PEER_TIMEOUT_SECONDS,
@@ -366,8 +374,9 @@ class SimNode:
             await self.disk.poll()
             await parts.snapshots.start()
             reports = [self._report_members()] if self.assigns_timeline_id else []
-            await asyncio.gather(*parts.background_tasks(), *reports)
-        except OSError as error:  # includes a full disk at startup, which ends the process
+            self.background_tasks = [asyncio.create_task(each) for each in (*parts.background_tasks(), *reports)]
+            await asyncio.gather(*self.background_tasks)
+        except Exception as error:  # includes a full disk at startup
             self._fatal(error)
 
     async def _report_members(self) -> None:
@@ -438,7 +447,8 @@ class SimNode:
 
     def _fatal(self, error: BaseException) -> NoReturn:
         if not isinstance(error, OSError):
-            self._checker.on_fatal_error(self, error)
+            with self.world.record_violation():
+                self._checker.on_fatal_error(self, error)
         self.world.log(f"{self.name} fails: {error!r}")
         raise Exit(70)
 
@@ -480,6 +490,9 @@ class SimNode:
         self.disk_seconds = DISK_SECONDS
 
     # ---- snapshots -------------------------------------------------------------------------------------
+
+    def _create_source(self, source: int, address: str) -> SimSource:
+        return SimSource(self, source)
 
     def on_checkpoint(self, directory: str, digest: bytes) -> None:
         """Report a checkpoint. `directory` is its name once installed, and `digest` is the hash of its files."""
@@ -566,6 +579,13 @@ class SimNode:
                 self.crash_point("after part")
 
     # ---- reports to the invariant checker --------------------------------------------------------------
+
+    def compute_digest(self) -> bytes:
+        """Return what must be the same on all nodes at one applied index."""
+        digest = self.state.digest()
+        if (history := describe_applied_history(self.state)) is not None:
+            digest += history.SerializeToString()  # a difference would be a false alarm in `status`
+        return digest
 
     def on_written(self, batch: Sequence[Persist]) -> None:
         self._checker.on_written(self, batch)

@@ -12,6 +12,8 @@ from tests.simulation.availability import OUTAGE_SCENARIO, OUTAGES, RULE_SECONDS
 from tests.simulation.blob_workload import CARRIED_SCENARIO, CARRIED_SHARE
 from tests.simulation.checks import ConsistencyError
 from tests.simulation.contenders import RESERVATION_SCENARIO
+from tests.simulation.corruption import scenario as corruption
+from tests.simulation.corruption.node import CorruptibleNode
 from tests.simulation.crash_points import LARGE_POINTS
 from tests.simulation.evidence import EVIDENCE_SCENARIO, EVIDENCE_SHARE, draw_evidence_faults
 from tests.simulation.fault_injector import FaultInjector
@@ -89,6 +91,7 @@ class Plan:
     replacement: Replacement | None = None  # replaces the faults and the workload too
     has_leader_zone: bool = False  # whether most nodes have the option --leader-zone
     reports_exits: bool = False  # whether the nodes learn that a peer's process has ended
+    has_corruption: bool = False  # whether the faults can corrupt databases and blob files
 
     @classmethod
     def draw(cls, seed: int | str, only: Sequence[str] = ()) -> Plan:
@@ -127,6 +130,9 @@ class Plan:
             nodes = rng.choice((3, 3, 5))
             faults = tuple(draw_faults(rng, range(1, nodes + 1), 15.0, ZONE_FAULTS))
             return cls(str(seed), nodes, 2, 15.0, 0.5, NetworkConditions(), faults, has_leader_zone=True)
+        is_default = not only and isinstance(seed, int)
+        if corruption.CORRUPTION_SCENARIO in only or (is_default and seed in corruption.CORRUPTION_SEEDS):
+            return cls._with_corruption(str(seed), rng)
         selected = tuple(kind for kind in only if kind not in (DATABASES_SCENARIO, EVIDENCE_SCENARIO))
         plan = cls._draw_default_database(seed, selected)
         reports = World(str(seed)).random("evidence")
@@ -186,6 +192,14 @@ class Plan:
             heartbeat_ticks=1 if only else World(str(seed)).random("heartbeats").choice(HEARTBEAT_TICKS),
             packs=packs,
         )
+
+    @classmethod
+    def _with_corruption(cls, seed: str, rng: random.Random) -> Plan:
+        nodes, seconds = rng.choices((1, 3, 5), (1, 10, 1))[0], rng.uniform(*SECONDS)
+        faults = corruption.draw_corruption_faults(rng, range(1, nodes + 1), seconds)
+        plan = cls(seed, nodes, 2, seconds, 0.1, NetworkConditions(), faults, has_corruption=True)
+        blobs, packs = rng.choice(((0.6, 0.0), (0.6, 0.0), (0.6, 0.2), (0.0, 0.2)))
+        return replace(plan, blobs=blobs, packs=packs, part_bytes=rng.choice(PART_BYTES))
 
     @classmethod
     def _with_backup(cls, seed: str, rng: random.Random) -> Plan:
@@ -264,6 +278,8 @@ class Simulation:
         self.limits = ResourceLimits(self.world)
         if plan.hosting is not None and plan.hosting.has_contenders:
             self.limits.is_enabled = False  # with room for only one vote, every joint commit outlasts its turn
+        if plan.has_corruption and self.world.random("shortages").random() < 0.6:
+            self.limits.is_enabled = self.limits.checks_full_disks = False  # these leave little data to corrupt
         if plan.outage or plan.replacement:
             self.limits.is_enabled = self.limits.checks_full_disks = False  # the rule allows deliberate refusals
         new_tenant = partial(
@@ -289,7 +305,10 @@ class Simulation:
         self.restorer = Restorer(self.world, self.nodes, self.checker, self.default.objects)
 
     def _node(self, node_id: int, address: str, members: dict[int, str]) -> SimNode:
-        node = SimNode(node_id, address, self.world, self.network, members, self.checker)
+        node_type = CorruptibleNode if self.plan.has_corruption else SimNode
+        node = node_type(node_id, address, self.world, self.network, members, self.checker)
+        if self.plan.has_corruption:
+            node.databases.check_seconds = self.world.random(f"checks {node_id}").choice((0.002, 0.05, 0.4))
         node.heartbeat_ticks = self.plan.heartbeat_ticks
         node.zones = draw_zones(self.world, node_id, has_leader_zone=self.plan.has_leader_zone)
         node.assigns_timeline_id = self.plan.backup is not None and self.plan.backup.has_timeline_id
@@ -381,6 +400,8 @@ class Simulation:
         world.run(world.now + RECOVERY_TIMEOUT_SECONDS, self._have_clients_finished)
         if not self._have_clients_finished():
             raise Violation("a client's call never ends")
+        if plan.has_corruption:
+            self._recover_from_corruption()
         for workload in self.workloads:
             began = world.now
             self._run_to_completion(
@@ -421,6 +442,19 @@ class Simulation:
         self.checker.check_logs()
         self.checker.check_equal()
         self._check_history()
+
+    def _recover_from_corruption(self) -> None:
+        def list_members() -> list[CorruptibleNode]:
+            return [node for node in self._healthy_members() if isinstance(node, CorruptibleNode)]
+
+        def commit() -> None:
+            work = corruption.commit_new_object(self.workloads[0])
+            self._run_to_completion(self.workloads[0], work, "commits do not resume while data is corrupt")
+
+        corruption.check_commits_resume(list_members(), commit)
+        for reader in self.workloads:
+            self._run_to_completion(reader, reader.read_blobs(), "reads do not end while data is corrupt")
+        corruption.check_repairs_end(self.world, list_members)
 
     def _have_clients_finished(self) -> bool:
         is_hosting = self.hosting is not None and not self.hosting.is_finished

@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Any, NamedTuple, NoReturn, TypeVar
 
 import grpc
 from raftstorage.client.cluster.streams.session import EOF
-from raftstorage.node.engine.store.blob_files import SUFFIX
 from raftstorage.node.engine.types import Checkpoint, EngineError
 from raftstorage.node.integrity.checks import CheckRequest, Damage, check_databases, check_segments
 from raftstorage.node.snapshots.install import (
@@ -117,6 +116,7 @@ class Databases:
         self.disk.sync_directory(DIRECTORY)
         self.disk.sync_directory(Path("/"))
         self._node = node
+        self.check_seconds = CHECK_SECONDS
         self._stores = {INITIAL_DATABASE: node.new_store(self.disk)}
         self._fetched_files: dict[str, dict[str, bytes]] = {}
 
@@ -132,7 +132,8 @@ class Databases:
         """Open a fetched snapshot. This is the `open_store` of `SnapshotInstaller`."""
         files = self.disk.directory_contents(directory)
         self._node.on_fetched(directory.name, digest(files))
-        store = self._stores[directory.name] = self._load(directory)
+        store = self._stores[directory.name] = self.load(directory)
+        store.pause_compactions(True)
         self._fetched_files[directory.name] = files
         return store
 
@@ -140,27 +141,23 @@ class Databases:
         """Run production's checks on a store that is loaded from the copy. This replaces the child process."""
 
         def open_copy() -> SimDatabases:
-            store = self._load(request.directory)
+            store = self.load(request.directory)
             if request.original is not None:
                 store.blob_files = self._stores[request.original.name].blob_files
             return SimDatabases(store)
 
-        await asyncio.sleep(CHECK_SECONDS)
+        await asyncio.sleep(self.check_seconds)
         damage = Damage()
         list(check_segments(request.segments, self._node.files.read_all, damage))
         list(check_databases(request, open_copy, damage))
         return damage
 
-    def _load(self, directory: Path) -> SimStore:
-        files = self.disk.directory_contents(directory)
+    def load(self, directory: Path) -> SimStore:
         store = self._node.new_store(self.disk)
         try:
-            store.load(b"".join(files[name] for name in sorted(files) if not name.endswith(SUFFIX)))
+            store.load_checkpoint(self.disk.directory_contents(directory))
         except (ValueError, IndexError) as error:
             raise EngineError(f"{directory} does not hold a database: {error}") from error
-        store.blob_files.restore(
-            {name.removesuffix(SUFFIX): files[name] for name in files if name.endswith(SUFFIX)}
-        )
         return store
 
     def crash(self, how: str) -> None:
@@ -197,7 +194,7 @@ class Snapshots:
             chunk_bytes=rng.choice(CHUNK_BYTES), max_age_seconds=2.0, max_lag=30, linger_seconds=1.0
         )
         self._node = node
-        self._worker = SimWorker(node)
+        self._worker = node.worker_type(node)
         self._ids = node.world.random(f"snapshot ids {node.id} {node.incarnation}")
         self.fetcher = SnapshotFetcher(
             DIRECTORY,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import TypeAlias
@@ -11,6 +11,7 @@ from raftstorage.node.engine.databases import Databases
 from raftstorage.node.engine.engine import TRANSACTION_ID_RETENTION, Engine
 from raftstorage.node.engine.packing.pack import Packs
 from raftstorage.node.engine.state import EngineState
+from raftstorage.node.engine.store.blob_files import SUFFIX
 from raftstorage.node.engine.store.kv import Change, KeyValueStore
 from raftstorage.node.engine.types import ApplyResult
 from raftstorage.node.raft.types import Entry
@@ -80,17 +81,27 @@ class SimStore(MemoryStore):
         self._pending.clear()
 
     def checkpoint(self, directory: Path) -> None:
-        """Write the data to several files, one of them empty. `snapshots.Databases.open_fetched` reads them."""
+        """Write the data to several files, one of them empty. `load_checkpoint` reads them."""
         dump, disk = self.dump(), self._disk
         size = len(dump) // CHECKPOINT_FILES + 1
         disk.make_directory(directory)
         for number in range(CHECKPOINT_FILES + 1):
-            descriptor = disk.create_empty(directory / f"file-{number}")
-            disk.write(descriptor, dump[number * size : (number + 1) * size], 0)
-            disk.sync(descriptor)
-            disk.close(descriptor)
+            self._write_file(directory / f"file-{number}", dump[number * size : (number + 1) * size])
         disk.sync_directory(directory)
         disk.sync_directory(directory.parent)
+
+    def _write_file(self, path: Path, content: bytes) -> None:
+        descriptor = self._disk.create_empty(path)
+        self._disk.write(descriptor, content, 0)
+        self._disk.sync(descriptor)
+        self._disk.close(descriptor)
+
+    def load_checkpoint(self, files: Mapping[str, bytes]) -> None:
+        """Load a checkpoint with its blob files. Raises ValueError or IndexError if it is malformed."""
+        self.load(b"".join(files[name] for name in sorted(files) if not name.endswith(SUFFIX)))
+        self.blob_files.restore(
+            {name.removesuffix(SUFFIX): files[name] for name in files if name.endswith(SUFFIX)}
+        )
 
     def load(self, dump: bytes) -> None:
         """Load a dump, and treat it as durable."""

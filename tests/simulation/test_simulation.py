@@ -21,6 +21,7 @@ from tests.simulation.__main__ import main
 from tests.simulation.blob_workload import CARRIED_SCENARIO
 from tests.simulation.campaign import Campaign
 from tests.simulation.contenders import RESERVATION_SCENARIO
+from tests.simulation.corruption.scenario import CORRUPTION_SCENARIO
 from tests.simulation.crash_points import CRASH_POINTS, DIRECTORY_STEP, PACK_POINTS
 from tests.simulation.invariants import InvariantChecker
 from tests.simulation.node import SimNode, without_restart_records
@@ -180,6 +181,7 @@ def test_every_guarantee_holds() -> None:
     [
         (WITNESS_SCENARIO, ["barriers confirmed by witnesses", "barriers left unconfirmed", "membership changes"]),
         (GROWTH_SCENARIO, ["barriers confirmed by witnesses", "membership changes"]),
+        (CORRUPTION_SCENARIO, ["corrupt reads", "repairs", "intact databases kept", "nodes beyond repair"]),
         (ZONE_SCENARIO, ["leaders in their zone"]),
         (RESERVATION_SCENARIO, ["reservations not granted", "reservations abandoned", "votes turned back"]),
         (

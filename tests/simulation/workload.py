@@ -87,6 +87,9 @@ class Workload:
         self.client.begin()
         await self.client.read(self._objects.registers, linearizable=True)
 
+    async def read_blobs(self) -> None:
+        await self._blob_work.read_all()
+
     async def _transaction(self) -> None:
         self.client.begin()
         if self._blobs and self._rng.random() < self._blobs:

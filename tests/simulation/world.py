@@ -22,6 +22,7 @@ from typing import Any, TypeAlias
 
 #: Maximum iterations of one loop before other loops run at the same simulated time.
 MAX_ITERATIONS_PER_TURN = 20
+MAX_CLEANUP_WAITS = 20
 
 Trace: TypeAlias = Callable[[str], None]
 
@@ -210,6 +211,15 @@ class World:
         if self._trace is not None:
             self._trace(text)
 
+    @contextmanager
+    def record_violation(self) -> Iterator[None]:
+        """Let a Violation fail the run, even if it only ends a task whose result nothing reads."""
+        try:
+            yield
+        except Violation as violation:
+            self.errors.append(str(violation))
+            raise
+
     def silence(self) -> None:
         """Exclude all further log lines from the trace and the digest."""
         self.log = lambda line: None  # type: ignore[method-assign]
@@ -306,4 +316,5 @@ class World:
                 coroutine = task.get_coro()
                 with suppress(BaseException):  # errors of a dead process do not matter
                     assert isinstance(coroutine, Coroutine)
-                    coroutine.close()
+                    for _ in range(MAX_CLEANUP_WAITS):  # `close` would abandon cleanup code that waits
+                        coroutine.throw(Exit())

@@ -35,6 +35,7 @@ from tests.simulation.mutants import (
     availability,
     blobs,
     clients,
+    corruption,
     databases,
     disk_space,
     evidence,
@@ -317,6 +318,7 @@ MUTANTS: list[Mutant] = [
     *links.LINK_MUTANTS,
     *evidence.EVIDENCE_MUTANTS,
     *zones.ZONE_MUTANTS,
+    *corruption.CORRUPTION_MUTANTS,
 ]
 
 #: Mutants that the simulator does not catch reliably.

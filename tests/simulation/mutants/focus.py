@@ -5,11 +5,13 @@ from __future__ import annotations
 from tests.simulation.availability import OUTAGE_SCENARIO
 from tests.simulation.blob_workload import CARRIED_SCENARIO
 from tests.simulation.contenders import RESERVATION_SCENARIO
+from tests.simulation.corruption.scenario import CORRUPTION_SCENARIO
 from tests.simulation.evidence import EVIDENCE_SCENARIO
 from tests.simulation.hosting import DATABASES_SCENARIO, FLOOD_SCENARIO
 from tests.simulation.mutants import raft_changes as changes
 from tests.simulation.mutants.availability import AVAILABILITY_MUTANTS
 from tests.simulation.mutants.blobs import CARRIED_MUTANTS
+from tests.simulation.mutants.corruption import CORRUPTION_MUTANTS
 from tests.simulation.mutants.databases import DATABASE_MUTANTS
 from tests.simulation.mutants.evidence import SLOW_LINK_MUTANTS
 from tests.simulation.mutants.joint import JOINT_MUTANTS
@@ -68,6 +70,7 @@ FOCUS: dict[str, tuple[str, ...]] = {
     **dict.fromkeys((mutant.__name__ for mutant in [*DATABASE_MUTANTS, *JOINT_MUTANTS]), (DATABASES_SCENARIO,)),
     **dict.fromkeys((mutant.__name__ for mutant in WITNESS_MUTANTS), (WITNESS_SCENARIO,)),
     **dict.fromkeys((mutant.__name__ for mutant in ZONE_MUTANTS), (ZONE_SCENARIO,)),
+    **dict.fromkeys((mutant.__name__ for mutant in CORRUPTION_MUTANTS), (CORRUPTION_SCENARIO,)),
     **dict.fromkeys((mutant.__name__ for mutant in RESERVATION_MUTANTS), (RESERVATION_SCENARIO,)),
     **dict.fromkeys((mutant.__name__ for mutant in (*AVAILABILITY_MUTANTS, *LINK_MUTANTS)), (OUTAGE_SCENARIO,)),
     "stays_with_a_replaced_node": (REPLACEMENT_SCENARIO,),
