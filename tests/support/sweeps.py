@@ -26,6 +26,7 @@ class Event(enum.Enum):
     RESTART = "a restart"
     NEW_LEADER = "a change of leader"
     POWER_CUT = "a power cut"
+    SHUTDOWN = "a clean shutdown"
     DISCONNECT = "the loss of the client's connections"
     EXPIRY = "the expiry of idle uploads"
     VETO = "a clone's veto"

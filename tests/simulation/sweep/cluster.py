@@ -7,6 +7,7 @@ The steps are those of whichever node leads, of the first leader and of one foll
 - A restart ends the process of the node that is at the step. After a commit, it waits until that node has applied
   the commit, or the leader has refused it.
 - A power cut also loses what the node has not synced or flushed.
+- A shutdown cancels the node's tasks after the step, and lets them clean up.
 - A change of leader is a transfer to an up-to-date follower.
 - An expiry advances all clocks until every upload is idle, and makes the leader check for idle uploads.
 """
@@ -59,6 +60,7 @@ class Procedure:
     """One run of a procedure. The constructor commits the initial data."""
 
     events: ClassVar[Collection[Event]] = COMMON_EVENTS
+    node_type: ClassVar[type[SteppedNode]] = SteppedNode
     node_count: ClassVar[int] = 3
     segment_bytes: ClassVar[int] = 16 << 10
 
@@ -121,7 +123,7 @@ class Cluster(ExitStack):
         self.world, self.network = world, Network(world)
         members = {number: f"n{number}:1" for number in range(1, procedure.node_count + 1)}
         self._checker = _Checker(world, tuple(members))
-        create = partial(SteppedNode, segment_bytes=procedure.segment_bytes, is_shrunk=is_shrunk)
+        create = partial(procedure.node_type, segment_bytes=procedure.segment_bytes, is_shrunk=is_shrunk)
         self.nodes = [create(*member, world, self.network, members, self._checker) for member in members.items()]
         self._checker.nodes = {node.id: node for node in self.nodes}
         self.log = self._checker.committed
@@ -233,6 +235,7 @@ class Cluster(ExitStack):
             return False
         return self._awaited is None and all(
             node.up
+            and not node.is_stopping
             and node.engine.applied_index == leader.driver.last_index
             and not node.engine.packs.is_removing
             and not node.engine.fragments.has_orphans
@@ -303,7 +306,7 @@ class Cluster(ExitStack):
         if Event.EXPIRY in events:
             self.have_uploads_expired = True
             self._begin_expiry()
-        if {Event.FAILURE, Event.RESTART, Event.POWER_CUT}.isdisjoint(events):
+        if {Event.FAILURE, Event.RESTART, Event.POWER_CUT, Event.SHUTDOWN}.isdisjoint(events):
             return
         self._max_restarts += Event.FAILURE not in events or isinstance(action.error, OSError) or action.is_fatal
         if Event.FAILURE not in events or action.is_fatal:
@@ -312,6 +315,9 @@ class Cluster(ExitStack):
             assert action.error is not None
             node.injected_error = action.error
             raise action.error
+        if Event.SHUTDOWN in events:
+            node.shut_down()
+            return
         if Event.POWER_CUT in events:
             node.cut_power()
         if call is None:

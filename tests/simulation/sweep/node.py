@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import errno
 import math
 import re
@@ -77,7 +78,7 @@ class SteppedNode(SimNode):
         self.injected_error: Exception | None = None
         #: The simulated time between two units of a pack's work.
         self.pack_pause_seconds = 0.0
-        self.is_starting = False
+        self.is_starting = self.is_stopping = False
         self._is_shrunk = is_shrunk
         self._activity = "serve"
         self._pack_steps = 0
@@ -102,6 +103,24 @@ class SteppedNode(SimNode):
     def cut_power(self) -> NoReturn:
         self._triggered_crash = Crash("", 0, power=True, seconds=0.0)
         raise Exit(KILLED)
+
+    def shut_down(self) -> None:
+        """Stop the components in the order of `Node.stop`, and then end the process."""
+
+        async def stop() -> None:
+            for task in running:
+                task.cancel()
+            await asyncio.wait(running)
+            await self.parts.installer.stop()
+            await self.parts.marker.try_to_save()
+            await self.driver.stop()
+            self.state.flush()
+            raise Exit(0)
+
+        if not self.background_tasks:  # the start has not finished
+            self.restart()
+        running, self.is_stopping = self.background_tasks, True
+        self._tasks.append(asyncio.create_task(stop()))
 
     def check_for_idle_uploads(self) -> None:
         """Do now what a leader does periodically."""
@@ -155,7 +174,8 @@ class SteppedNode(SimNode):
 
     def new_store(self, disk: ModelDisk) -> SimStore:
         """Return a store that flushes only when it is told to, so that a crash loses as much as possible."""
-        store = SimStore(bool, self.crash_point, bool, disk, SimBlobFiles(self.files, disk, self.crash_point))
+        files = SimBlobFiles(self.files, disk, self.crash_point)
+        store = self.store_type(bool, self.crash_point, bool, disk, files)
         for name, action in {**dict.fromkeys(STORE_READS, READ), "write": "write the store"}.items():
             setattr(store, name, partial(self._call_store, store, action, getattr(store, name)))
         store.dump = self.muted()(store.dump)  # type: ignore[method-assign]
@@ -171,7 +191,7 @@ class SteppedNode(SimNode):
         self._begin_step(f"{action} to {self._activity}", EngineError("mock store failure"), is_fatal=True)
 
     def _open(self) -> None:
-        self.is_starting, self._activity = True, "start"
+        self.is_starting, self.is_stopping, self._activity = True, False, "start"
         try:
             super()._open()
         except EngineError as error:
