@@ -160,8 +160,6 @@ class SteppedNode(SimNode):
     def crash_point(self, name: str) -> None:
         if name in LOG_CALLS:
             self._begin_disk_step(LOG_CALLS[name], is_fatal=True)
-        elif name == "before flush":
-            self._begin_store_step("flush the store")
         elif name == "before part":
             self._begin_step("receive a part")
 
@@ -175,12 +173,22 @@ class SteppedNode(SimNode):
     def new_store(self, disk: ModelDisk) -> SimStore:
         """Return a store that flushes only when it is told to, so that a crash loses as much as possible."""
         files = SimBlobFiles(self.files, disk, self.crash_point)
-        store = self.store_type(bool, self.crash_point, bool, disk, files)
+        store: SimStore = self.store_type(
+            bool, lambda point: self._on_store_point(store, point), bool, disk, files
+        )
         for name, action in {**dict.fromkeys(STORE_READS, READ), "write": "write the store"}.items():
             setattr(store, name, partial(self._call_store, store, action, getattr(store, name)))
         store.dump = self.muted()(store.dump)  # type: ignore[method-assign]
         self._stores.append(store)
         return store
+
+    def _on_store_point(self, store: SimStore, point: str) -> None:
+        if point != "before flush" or self._is_muted:
+            return
+        if self.is_starting or store is self.state.shared.store:
+            self._begin_store_step("flush the store")
+        else:
+            self._begin_step("flush a fetched store", EngineError("mock store failure"))
 
     def _call_store(self, store: SimStore, action: str, method: Callable[..., Any], *arguments: Any) -> Any:
         if not self._is_muted and (self.is_starting or store is self.state.shared.store):

@@ -264,7 +264,9 @@ def test_an_unexpected_error_is_fatal_but_a_shutdown_is_not(tmp_path: Path) -> N
         source = Source(tmp_path)
         source.on_fetch[0](FetchSnapshot(1, 10, 1))
         await source.installer.stop()
+        await source.heartbeats(0.25)  # the driver stops later than the installer
         assert source.fetches == source.failures == []
+        source = Source(tmp_path)
         source.outcome = OSError("mock failure")
         await source.heartbeats(0.25)
         assert source.failures == [source.outcome]
