@@ -775,6 +775,7 @@ class Cluster:
         epoch: int | None = None,
         trace: str = "",
         ticket: int = 0,
+        space_timeout: float | None = None,
     ) -> bytes:
         """Commit a transaction exactly once, and return its tid.
 
@@ -785,15 +786,15 @@ class Cluster:
             epoch: The rollback epoch in which the transaction began.
             trace: The trace context to pass to the nodes.
             ticket: See `Commit.ticket` in storage.proto.
+            space_timeout: Replaces the attribute, for a commit outside the storage's commit lock.
 
         Raises:
             RequestRefused: The transaction was not committed.
             ClientDisconnected: The transaction was never sent.
             CommitOutcomeUnknown: The transaction was sent, but no node confirmed the outcome in time.
         """
-        return self._commit(
-            transaction_id, body, voted_at, epoch, trace, self.commit_timeout, ticket, self.space_timeout
-        )
+        limit = self.space_timeout if space_timeout is None else space_timeout
+        return self._commit(transaction_id, body, voted_at, epoch, trace, self.commit_timeout, ticket, limit)
 
     def _commit(
         self,

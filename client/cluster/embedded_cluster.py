@@ -57,6 +57,7 @@ class EmbeddedCluster(Cluster):
         epoch: int | None = None,
         trace: str = "",
         ticket: int = 0,
+        space_timeout: float | None = None,
     ) -> bytes:
         """See `Cluster.commit`. If the node is in this process, the first attempt to finish a vote runs inline."""
         current_epoch, started = self.invalidations.accepted_epoch, time.perf_counter()
@@ -66,7 +67,15 @@ class EmbeddedCluster(Cluster):
         except OSError:
             event = _NO_RESPONSE
         if event is None:
-            return super().commit(transaction_id, body, voted_at=voted_at, epoch=epoch, trace=trace, ticket=ticket)
+            return super().commit(
+                transaction_id,
+                body,
+                voted_at=voted_at,
+                epoch=epoch,
+                trace=trace,
+                ticket=ticket,
+                space_timeout=space_timeout,
+            )
         ended = time.perf_counter()
         if event.HasField("committed"):
             self.metrics.uncounted_finishes.append(ended - started)

@@ -12,6 +12,7 @@ from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tids import days_before, timestamp_tid
 
 from ..cache import RecordCache
+from ..routing.space_wait import APPLICATION_SPACE_TIMEOUT_SECONDS
 from ..zodb import POSException
 from .commit.tpc import require_history_support
 from .errors import zodb_errors
@@ -81,7 +82,7 @@ class Packer:
         try:
             self._require_writable()
             with zodb_errors():
-                is_marked = gc_marker.mark(self.cluster)
+                is_marked = gc_marker.mark(self.cluster, APPLICATION_SPACE_TIMEOUT_SECONDS)
         except POSException.ReadOnlyError:
             is_marked = False
         self._is_referenced = True  # set only now, so that no other thread commits a reference before the mark

@@ -8,6 +8,7 @@ A database's own records do not show which objects another database needs. Eithe
 
 from __future__ import annotations
 
+import math
 import os
 
 from raftstorage.client.errors import RequestRefused
@@ -35,12 +36,12 @@ def has_mark(cluster: Cluster) -> bool:
     return cluster.read(Call("size", pb.Size()), Z64, leader_first=True).size.keeps_garbage
 
 
-def store_mark(cluster: Cluster) -> bool:
+def store_mark(cluster: Cluster, space_timeout: float = math.inf) -> bool:
     """Set the mark in the database's state, which commits no transaction. Returns False if a node is too old."""
     # Wait only for a new cluster's feature level to rise, and not for a level that an older cluster never reaches.
     if not cluster.supports_level(HISTORY_LEVEL) or cluster.limits.level < KEEP_GARBAGE_LEVEL:
         return False
-    cluster.call_leader(Call("keep_garbage", pb.KeepGarbage()))
+    cluster.call_leader(Call("keep_garbage", pb.KeepGarbage()), space_timeout=space_timeout)
     return True
 
 
@@ -79,13 +80,13 @@ def is_or_was_marked(cluster: Cluster) -> bool:
         before = page.revisions[-1].tid
 
 
-def mark(cluster: Cluster) -> bool:
-    """Set the mark in both forms, and return False if neither is possible.
+def mark(cluster: Cluster, space_timeout: float = math.inf) -> bool:
+    """Set the mark in both forms, and return False if neither is possible. See `leader_flow` for `space_timeout`.
 
     Raises RequestRefused if there is no root, or if every attempt conflicts with another change of the root.
     """
-    is_in_root = _mark_root(cluster)
-    return store_mark(cluster) or is_in_root
+    is_in_root = _mark_root(cluster, space_timeout)
+    return store_mark(cluster, space_timeout) or is_in_root
 
 
 def renew_mark(cluster: Cluster) -> None:
@@ -97,7 +98,7 @@ def renew_mark(cluster: Cluster) -> None:
             raise
 
 
-def _mark_root(cluster: Cluster) -> bool:
+def _mark_root(cluster: Cluster, space_timeout: float = math.inf) -> bool:
     """Add the mark to the root in a separate transaction. Returns False if the record cannot hold the mark."""
     for left in reversed(range(MAX_ATTEMPTS)):
         root = _load_root(cluster)
@@ -110,7 +111,7 @@ def _mark_root(cluster: Cluster) -> bool:
         in_parts = cluster.limits.level >= PARTS_LEVEL
         body = make_body(head, {Z64: Record(Z64, root.serial, record)}, {}, in_parts)
         try:
-            tid = cluster.commit(os.urandom(16), body)
+            tid = cluster.commit(os.urandom(16), body, space_timeout=space_timeout)
         except RequestRefused as refused:
             if refused.reason != pb.CONFLICT or not left:
                 raise

@@ -43,12 +43,12 @@ class HiddenReferences:
         self._is_state_marked = False
 
     def mark_state(self, storage: Any, caller: str) -> None:
-        """Set the mark if it is needed, without a transaction. Without a leader, leave that to a later call."""
+        """Set the mark if it is needed, without a transaction. Without a leader or space, a later call does."""
         if not self._is_mark_needed(storage, caller) or self._is_state_marked:
             return
         with suppress(ClusterError):
             if storage.is_connected() and not storage.isReadOnly() and storage.cluster.leader_address():
-                gc_marker.store_mark(storage.cluster)
+                gc_marker.store_mark(storage.cluster, space_timeout=0)  # every reader would wait
                 self._is_state_marked = True
 
     def mark_before_commit(self, storage: Any) -> None:

@@ -102,7 +102,7 @@ def test_reference_stored_at_a_savepoint_sets_the_marker(make: Callable[..., Any
 def test_a_thread_does_not_rely_on_a_marker_that_another_thread_fails_to_set(
     db_address: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def fail_after_another_thread_has_called(cluster: Any) -> bool:
+    def fail_after_another_thread_has_called(*_: Any) -> bool:
         patch.undo()
         with ThreadPoolExecutor(1) as pool:
             pool.submit(db.mark_referenced).result()

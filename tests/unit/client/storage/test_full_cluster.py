@@ -6,13 +6,15 @@ from contextlib import closing
 from threading import Barrier
 
 import pytest
+import ZODB
 from raftstorage.client import ClientStorage, CommitOutcomeUnknown, StorageFull
-from raftstorage.client.cluster.calls.gc_marker import store_mark
-from raftstorage.client.storage import oids
+from raftstorage.client.cluster.calls.gc_marker import has_mark, store_mark
+from raftstorage.client.storage import oids, pack
 from raftstorage.client.storage.commit import committer
 from raftstorage.node.datadir.disk_space import DiskUsage
 from raftstorage.proto import storage_pb2 as pb
 from ZODB.Connection import TransactionMetaData
+from ZODB.FileStorage import FileStorage
 from ZODB.MappingStorage import MappingStorage
 from ZODB.utils import newTid, z64
 
@@ -69,13 +71,14 @@ def new_oid():
 
 
 @pytest.fixture
-def site(shared_nodes, tmp_path, monkeypatch):
+def site(request, tmp_path, monkeypatch):
+    nodes = request.getfixturevalue(getattr(request, "param", "shared_nodes"))
     monkeypatch.setattr("raftstorage.node.replica.admission.DISK_FULL_RETRY_MS", 20)
-    for module in (committer, oids):
+    for module in (committer, oids, pack):
         monkeypatch.setattr(module, "APPLICATION_SPACE_TIMEOUT_SECONDS", 0.05)
     options = {"blob_dir": str(tmp_path / "blobs"), "wait_timeout": 900, "commit_timeout": 900}
-    with closing(ClientStorage(shared_nodes.addresses, **options)) as storage:
-        (site := Site(shared_nodes, storage, tmp_path)).set_full(True)
+    with closing(ClientStorage(nodes.addresses, **options)) as storage:
+        (site := Site(nodes, storage, tmp_path)).set_full(True)
         yield site
 
 
@@ -117,6 +120,23 @@ def test_other_writes_outlast_the_shortage(site, wait_for, name):
         finally:
             site.set_full(False)
         result.result()
+
+
+@pytest.mark.parametrize("site", ["nodes"], indirect=True)  # a mark cannot be removed from the shared node
+def test_a_missing_keep_garbage_mark_blocks_neither_reads_nor_writes(site, tmp_path):
+    site.set_full(False)
+    with closing(ZODB.DB(site.storage, databases={})) as db:
+        site.set_full(True)
+        other = FileStorage(str(tmp_path / "Data.fs"))  # its references are hidden, so the mark is now needed
+        with closing(ZODB.DB(other, databases=db.databases, database_name="other")):
+            with db.transaction() as connection:
+                assert not connection.root()
+            with pytest.raises(StorageFull), db.transaction() as connection:
+                connection.root.title = "rejected"
+            assert not has_mark(site.storage.cluster)
+            site.set_full(False)
+            with db.transaction() as connection:
+                assert not connection.root() and has_mark(site.storage.cluster)
 
 
 @pytest.mark.parametrize("name", ["oid", "vote"])
