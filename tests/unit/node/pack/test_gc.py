@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pickle
 import random
 import tracemalloc
 from unittest import mock
@@ -397,3 +398,17 @@ def test_a_record_with_too_many_values_stops_only_the_collection(node: PackerNod
     with mock.patch("raftstorage.proto.records.MAX_HELD_VALUES", 10_000):
         node.finish()
     assert "cannot read the references of object 0000" in node.packer.problem and node.objects() == {0, 1}
+
+
+@pytest.mark.parametrize(
+    "state",
+    [[[] for _ in range(20_000)], tuple(map(str, range(20_000))), tuple(range(1 << 20, (1 << 20) + 20_000))],
+    ids=["empty lists", "set of strings", "set of integers"],
+)
+def test_the_limit_on_values_grows_with_a_real_record(node: PackerNode, state: object) -> None:
+    with mock.patch.object(harness, "record", lambda: b"cmodule\nClass\n." + pickle.dumps(state, 3)):
+        node.write({0: [], 1: []})
+    node.pack()
+    with mock.patch("raftstorage.proto.records.MAX_HELD_VALUES", 10_000):
+        node.finish()
+    assert not node.packer.problem and node.objects() == {0}
