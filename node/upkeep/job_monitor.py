@@ -82,7 +82,10 @@ class JobMonitor:
             yield format_problem(f"the restore was refused, because {refusal}. {effect}", advice)
         for job in filter(self._is_late, (VERIFY, BACKUP_TRY) if self._is_leader() else ()):
             text = f"the {job} job has not finished for more than {format_duration(self._ages[job])}"
-            yield format_problem(text, self._adviser.check_job_log(job))
+            advice = self._adviser.check_job_log(job)
+            if job == VERIFY:
+                advice = f"if this node has missed the last run, run the job again. Otherwise {advice}"
+            yield format_problem(text, advice)
 
     def _find_restore_refusal(self) -> str:
         return find_restore_refusal(self._databases, self._options) if self._is_leader() else ""
@@ -90,8 +93,9 @@ class JobMonitor:
     def _is_late(self, job: str) -> bool:
         if job not in (VERIFY, BACKUP_TRY) or job not in self._ages:
             return False
-        waited = self._timers.read_seconds(job) if job == VERIFY else self._find_test_restore_age()
-        return waited > self._ages[job]
+        if job == VERIFY:  # a follower may only have been down during the last run
+            return self._is_leader() and self._timers.read_seconds(job) > self._ages[job]
+        return self._find_test_restore_age() > self._ages[job]
 
     def _find_test_restore_age(self) -> float:
         """Return the seconds since the last test restore or else on its timer, or 0 if no backup has data."""

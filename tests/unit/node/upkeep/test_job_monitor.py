@@ -21,6 +21,7 @@ class Mocks:
 
     def __init__(self, directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         self.now = 100 * DAY
+        self.is_leader = True
         monkeypatch.setattr(job_timers, "time", SimpleNamespace(monotonic=lambda: self.now))
         self.backup = Subscription(name="backup", tid=LATE, interval=3600)
         engine = SimpleNamespace(
@@ -37,7 +38,7 @@ class Mocks:
 
     def start(self, jobs: tuple[str, ...] = ("verify=8d", "backup-try=8d")) -> None:
         options = NodeOptions(1, self._directory, {1: "127.0.0.1:7441"}, separate_job=list(jobs))
-        self.monitor = JobMonitor(options, self._databases, lambda: self.now, lambda: True)
+        self.monitor = JobMonitor(options, self._databases, lambda: self.now, lambda: self.is_leader)
 
 
 @pytest.fixture
@@ -88,6 +89,16 @@ def test_daily_restarts_hide_no_late_job(mocks: Mocks, tmp_path: Path, event: st
                 (tmp_path / "job-timers").write_bytes(bytes(20))
         mocks.start()
     assert list(filter(mocks.monitor.is_failing, ["verify", "backup-try"])) == late_jobs
+
+
+def test_a_node_that_missed_a_verification_reports_it_only_as_the_leader(mocks: Mocks) -> None:
+    mocks.now += 9 * DAY
+    mocks.is_leader = False
+    mocks.start(("verify=8d",))
+    assert not mocks.monitor.is_failing("verify") and not list(mocks.monitor.list_problems())
+    mocks.is_leader = True
+    (problem,) = mocks.monitor.list_problems()
+    assert mocks.monitor.is_failing("verify") and "run the job again" in problem
 
 
 def test_a_clock_that_was_ahead_postpones_no_warning(mocks: Mocks) -> None:
