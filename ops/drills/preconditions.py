@@ -3,6 +3,9 @@
 The rule: no fault is injected while `raftstorage status` reports corrupt data, different logs, a full disk or a
 grave problem, or if no majority would remain. A fault that deletes a disk also requires current backups and a
 successful verification. Other findings are warnings.
+
+A missing first backup counts only before the drill writes. An empty database needs no backup, so the drill's own
+commits would otherwise block it until the next scheduled backup.
 """
 
 from __future__ import annotations
@@ -31,6 +34,7 @@ _POLL_SECONDS = 0.5
 _CORRUPT_DATA = "found corrupt data"
 _FULL_DISK = ("the disk is nearly full", "cannot measure free disk space")
 _BACKUP_JOB = "the backup job "
+_NO_FIRST_BACKUP = ("has never saved", "has not saved anything yet")
 
 _LIMITED_STATUS = Finding(
     "the nodes do not report whether their data is intact",
@@ -51,7 +55,7 @@ class Assessment:
     is_final: bool
 
 
-def assess_fault(fault: Fault, statuses: Sequence[NodeStatus]) -> Assessment:
+def assess_fault(fault: Fault, statuses: Sequence[NodeStatus], *, has_written: bool = False) -> Assessment:
     """Return the findings that forbid `fault`, and the findings that only deserve a warning."""
     findings = diagnose(statuses)
     final = [*check_divergence(statuses), *_find_corruption(statuses, findings)]
@@ -60,7 +64,8 @@ def assess_fault(fault: Fault, statuses: Sequence[NodeStatus]) -> Assessment:
     if not all(reply.HasField("installation") for reply in list_replies(statuses)):  # hidden from scoped roles
         (final if fault is Fault.LOSE_DISK else findings).append(_LIMITED_STATUS)
     if fault is Fault.LOSE_DISK:
-        blockers += _select_backup_findings(statuses, findings)
+        backups, excused = _select_backup_findings(statuses, findings), _NO_FIRST_BACKUP if has_written else ()
+        blockers += [each for each in backups if not any(text in each.text for text in excused)]
     blockers = list(dict.fromkeys([*final, *blockers]))
     warnings = [each for each in findings if each not in blockers and not each.advisory]
     return Assessment(tuple(blockers), tuple(warnings), is_final=bool(final))
@@ -85,13 +90,16 @@ def _select_backup_findings(statuses: Sequence[NodeStatus], findings: Sequence[F
     return [each for each in findings if each.text.endswith(texts) or _BACKUP_JOB in each.text]
 
 
-def wait_until_ready(fault: Fault, site: DrillTarget, warn: Callable[[str], None]) -> ClusterState:
+def wait_until_ready(
+    fault: Fault, site: DrillTarget, warn: Callable[[str], None], *, has_written: bool
+) -> ClusterState:
     """Wait until the cluster can afford `fault`, and return its state. Raises CommandError if it cannot."""
     deadline = time.monotonic() + READY_TIMEOUT_SECONDS
     while True:
         state = wait_until_healthy(site, timeout=READY_TIMEOUT_SECONDS)
         with StatusClient(list(site.nodes().values())) as client:
-            found = assess_fault(fault, client.query(_REQUEST_TIMEOUT_SECONDS, databases=True))
+            statuses = client.query(_REQUEST_TIMEOUT_SECONDS, databases=True)
+        found = assess_fault(fault, statuses, has_written=has_written)
         if not found.blockers:
             for finding in found.warnings:
                 warn(finding.text)

@@ -36,13 +36,13 @@ COMMITS_BETWEEN_STEPS = 20
 
 
 def choose_victims(
-    drill: Drill, site: DrillTarget, warn: ProgressCallback = lambda text: None
+    drill: Drill, site: DrillTarget, warn: ProgressCallback = lambda text: None, *, has_written: bool = False
 ) -> Sequence[Sequence[str]]:
     """Return the groups of nodes that the drill's fault would hit now.
 
-    Raises CommandError if the cluster cannot afford the fault.
+    Raises CommandError if the cluster cannot afford the fault. `has_written` means that the clients have started.
     """
-    state = wait_until_ready(drill.fault, site, warn)
+    state = wait_until_ready(drill.fault, site, warn, has_written=has_written)
     groups = drill.select_victims(state, site)
     for names in groups:
         state.check_majority(names)
@@ -93,7 +93,7 @@ class FaultInjector:
             verify_nodes(self._site)
         if drill.targets_leader and isinstance(self._site, Release):
             self._rotate_leader(Counter(name for fault in faults for name in fault.names))
-        for names in choose_victims(drill, self._site):
+        for names in choose_victims(drill, self._site, has_written=True):
             self._inject_and_recover(names)
             times = sorted(ack.acknowledged for ack in session.writers.acks)
             gap = longest_gap(times, faults[-1].begun, times[-1])
@@ -106,7 +106,7 @@ class FaultInjector:
         Otherwise two nodes may take turns as the leader. Monitoring would report them as crash loops, and the
         other nodes would not be tested.
         """
-        state = wait_until_ready(self._drill.fault, self._site, lambda text: None)
+        state = wait_until_ready(self._drill.fault, self._site, lambda text: None, has_written=True)
         successor = min(state.voters, key=hits.__getitem__)
         if hits[successor] < hits[state.leader]:
             transfer_leadership(self._site, successor)
@@ -115,7 +115,9 @@ class FaultInjector:
         drill, site, session, faults = self._drill, self._site, self._session, self.period.faults
         session.check_clients()
         # Later warnings would mostly describe the drill's own faults, such as the restarts.
-        before = wait_until_ready(drill.fault, site, (lambda text: None) if faults else session.warn)
+        before = wait_until_ready(
+            drill.fault, site, (lambda text: None) if faults else session.warn, has_written=True
+        )
         before.check_majority(names)
         begun = time.monotonic()
         # Record the fault first, because an injection that fails may still have had an effect.

@@ -8,6 +8,7 @@ from unittest.mock import Mock
 import pytest
 from raftstorage.ops.admin.polling import StatusClient
 from raftstorage.ops.drills import preconditions, runner
+from raftstorage.ops.drills.results import Limits
 from raftstorage.ops.drills.scenarios import DRILLS, SITE_DRILLS
 from raftstorage.ops.drills.session import Load
 from raftstorage.ops.output.errors import CommandError
@@ -30,7 +31,13 @@ def delay_backup(statuses):
     statuses[0].reply.databases[1].copies.add(name="nightly", complete=NOW - 3 * 86_400)
 
 
-#: By a text that describes it: a change to a healthy cluster, and the drills that must then refuse.
+def write_after_empty_backup(statuses):
+    database = statuses[0].reply.databases[1]
+    database.copies.add(name="hourly", complete=NOW - 60, deadline=NOW + 3600)
+    database.last_tid = b"\1" * 8
+
+
+#: By a text that describes it: a change to a healthy cluster, and the running drills that must then refuse.
 STATES = {
     "a bad block": (report(2, integrity={"finding": "a bad block"}), ALL),
     "corrupt data": (report(2, problems=["the last verification found corrupt data in shop"]), ALL),
@@ -42,7 +49,8 @@ STATES = {
     "not connected": (become(down=[3]), ALL),
     "no majority": (become(voters=2), ALL),
     "3.0 days old": (delay_backup, ["lose-disk"]),
-    "has never saved": (report(1, installation={"never_succeeded": ["backup"], "unsaved": ["1"]}), ["lose-disk"]),
+    "has never saved": (report(1, installation={"never_succeeded": ["backup"], "unsaved": ["1"]}), []),
+    "not saved anything": (write_after_empty_backup, []),
     "do not report": (lambda statuses: statuses[1].reply.ClearField("installation"), ["lose-disk"]),
     "keeps restarting": (report(2, starts=[NOW - 4, NOW - 3, NOW - 2, NOW - 1]), []),
 }
@@ -89,6 +97,14 @@ def test_a_problem_that_appears_after_one_fault_prevents_the_next(statuses, text
     with pytest.raises(CommandError, match=text):
         injector.run()
     assert site.inject.call_count == len(injector.period.faults) == 1
+
+
+@pytest.mark.parametrize("text", ["has never saved", "not saved anything"])
+def test_data_from_before_the_drill_needs_its_first_backup(statuses, text):
+    _, site, session = prepare("lose-disk", statuses)
+    STATES[text][0](statuses)
+    with pytest.raises(CommandError, match=text):
+        runner.run(ALL["lose-disk"], site, session.load, Limits(), print)
 
 
 @pytest.mark.parametrize(("text", "is_final"), [("different logs", True), ("nearly full", False)])

@@ -75,7 +75,7 @@ def test_a_fault_is_healed_only_after_commits_that_began_with_the_fault_in_place
     session = runner.DrillSession("", [], runner.Load(seconds_between=0.0), print)
     session.writers = SimpleNamespace(wait_commits=lambda since, count: steps.append(("commits", since)))
     monkeypatch.setattr(runner, "wait_until_healthy", lambda *_: STATE)
-    monkeypatch.setattr(runner, "wait_until_ready", lambda *_: STATE)
+    monkeypatch.setattr(runner, "wait_until_ready", lambda *_, **__: STATE)
     runner.FaultInjector(BY_NAME["kill-leader"], target, session)._inject_and_recover([STATE.leader])
     steps.sort(key=lambda step: step[1])
     assert [name for name, _ in steps] == ["injected", "commits", "healed", "commits"]
