@@ -18,8 +18,8 @@ MASK = "***"
 MAX_CONFIG_BYTES = 1 << 20
 _KEY = r"(?:password|passwd|secret)[\w-]*"
 #: Each pattern has two groups: the text before a password, and the password.
-_IN_URI = re.compile(r"(://[^:/\s]*:)((?:(?!://).)+)(?=@)")
-_IN_DSN = re.compile(rf"""({_KEY}\s*=\s*)('(?:\\.|[^'\n])*'|(?:(?![\s&]+\w+\s*=).)+)""", re.IGNORECASE)
+_IN_URI = re.compile(r"([:/]/[^:/\s]*:)((?:(?!://).)+)(?=@)")  # also if "://" is mistyped
+_IN_DSN = re.compile(rf"""({_KEY}\s*(?:=|%3D)\s*)('(?:\\.|[^'\n])*'|(?:(?![\s&]+\w+\s*=).)+)""", re.IGNORECASE)
 _IN_SECTION = re.compile(rf"^(\s*(?:%define\s+)?[\w-]*{_KEY}[ \t]+)(.+)", re.IGNORECASE | re.MULTILINE)
 _INCLUDE = re.compile(r"^\s*%include\s+(.*\S)", re.MULTILINE)
 
