@@ -104,6 +104,8 @@ class StorageKind:
         if self.serves_relstorage and not any(each["size"] for each in self.inner.history(oid, 1)):
             raise POSKeyError(oid)
         data, tid = self.storage.load(oid) if hasattr(self.storage, "load") else load_current(self.storage, oid)
+        if self.family is Family.PGJSONB and hasattr(self.inner, "clear_caches"):
+            self.inner.clear_caches()  # without history, that storage keeps every loaded record in memory
         return data, tid
 
     def list_layers(self) -> list[StorageKind]:
@@ -143,7 +145,20 @@ def identify_storage(storage: Any) -> StorageKind:
     )
     if family is Family.PGJSONB:
         return replace(kind, keeps_history=storage.supportsUndo())
+    if family is Family.RELSTORAGE and kind.has_index:
+        _list_deletions_as_empty(inner)
     return _identify_server(kind) if family is Family.ZEO else kind
+
+
+def _list_deletions_as_empty(relstorage: Any) -> None:
+    """Make this storage's index give b"" for a deleted object. A wrapper such as zc.zlibstorage fails on None."""
+    read_next = relstorage.record_iternext
+
+    def record_iternext(cursor: Any = None) -> tuple[bytes, bytes, bytes, Any]:
+        oid, tid, data, cursor = read_next(cursor)
+        return oid, tid, data or b"", cursor
+
+    relstorage.record_iternext = record_iternext
 
 
 def _identify_server(kind: StorageKind) -> StorageKind:

@@ -189,6 +189,12 @@ class MockPgjsonb(MockStorage):
     def __init__(self, keeps_history):
         super().__init__(self.hide_stateless)
         self.supportsUndo = lambda: keeps_history
+        self.cache = {}
+        self.clear_caches = self.cache.clear
+
+    def load(self, oid):
+        assert not self.cache, "the cache grows with the database"
+        return self.cache.setdefault(oid, self.base.load(oid))
 
     def hide_stateless(self, record):
         record.data = None if (record.data or b"").endswith(b"N.") else record.data
