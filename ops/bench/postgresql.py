@@ -45,8 +45,8 @@ def open_relstorage(dsn: str, blob_dir: str | None = None) -> Any:
 
 
 @contextmanager
-def postgresql_server(directory: Path | None = None) -> Iterator[Postgresql]:
-    """Run a primary and its standby, with their data in a temporary directory under `directory`.
+def postgresql_server(directory: Path | None = None, *, has_standby: bool = True) -> Iterator[Postgresql]:
+    """Run a primary and, by default, its standby, with their data in a temporary directory under `directory`.
 
     Raises PostgresqlUnavailable if that is not possible.
     """
@@ -59,11 +59,13 @@ def postgresql_server(directory: Path | None = None) -> Iterator[Postgresql]:
         tools = _Tools(programs, base.resolve(), sockets)
         primary, standby = str(tools.base / "primary"), str(tools.base / "standby")
         tools.run("initdb", "--no-sync", "-A", "trust", "-D", primary)
-        pid = stack.enter_context(tools.serve(primary, _PRIMARY_PORT, "-c", "synchronous_standby_names=*"))
+        settings = ["-c", "synchronous_standby_names=*"] if has_standby else []
+        pid = stack.enter_context(tools.serve(primary, _PRIMARY_PORT, *settings))
         tools.wait_for("SELECT true")
-        tools.run("pg_basebackup", "--no-sync", "--checkpoint=fast", "--write-recovery-conf", "-D", standby)
-        stack.enter_context(tools.serve(standby, _STANDBY_PORT))
-        tools.wait_for("SELECT true FROM pg_stat_replication WHERE sync_state = 'sync'")
+        if has_standby:
+            tools.run("pg_basebackup", "--no-sync", "--checkpoint=fast", "--write-recovery-conf", "-D", standby)
+            stack.enter_context(tools.serve(standby, _STANDBY_PORT))
+            tools.wait_for("SELECT true FROM pg_stat_replication WHERE sync_state = 'sync'")
         dsn = f"host='{sockets}' port={_PRIMARY_PORT} user=postgres dbname=postgres"
         yield Postgresql(dsn, pid, tools.query("SHOW server_version").split()[0])
 

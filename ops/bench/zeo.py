@@ -18,6 +18,7 @@ _ZEO_CONFIG = """\
 <zeo>
   address {address}
   pid-filename {directory}/pid
+  {settings}
 </zeo>
 <filestorage 1>
   path {directory}/Data.fs
@@ -27,13 +28,18 @@ _ZEO_CONFIG = """\
 
 
 @contextlib.contextmanager
-def zeo_server(base: Path) -> Iterator[str]:
-    """Run a ZEO server over a FileStorage with blob support in `base`, and yield its address."""
+def zeo_server(base: Path, settings: str = "") -> Iterator[str]:
+    """Run a ZEO server over a FileStorage with blob support in `base`, and yield its address.
+
+    `settings` is added to the `<zeo>` section.
+    """
     directory = base / "zeo"
     directory.mkdir(exist_ok=True)
     address = f"127.0.0.1:{free_ports(1)[0]}"
     configuration = directory / "zeo.conf"
-    configuration.write_text(_ZEO_CONFIG.format(address=address, directory=directory), encoding="utf-8")
+    configuration.write_text(
+        _ZEO_CONFIG.format(address=address, directory=directory, settings=settings), encoding="utf-8"
+    )
     with (directory / "server.log").open("wb") as log:
         process = spawn_module(
             "ZEO.runzeo", "-C", str(configuration), stdin=subprocess.DEVNULL, stdout=log, stderr=log

@@ -15,6 +15,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 from statistics import median
+from typing import Any
 
 from raftstorage.ops.bench.postgresql import postgresql_server
 from raftstorage.ops.local import LocalCluster, free_ports
@@ -51,8 +52,8 @@ def measure_round_trip(delay: float) -> float:
         delay_proxy.connect(address) as client,
     ):
         threading.Thread(target=echo, daemon=True).start()
-        seconds = []
-        for _ in range(300):
+        seconds: list[float] = []
+        while len(seconds) < 300 and sum(seconds) < 1:
             started = time.perf_counter()
             client.sendall(b"x")
             client.recv(1)
@@ -63,25 +64,37 @@ def measure_round_trip(delay: float) -> float:
 def calibrate(round_trip: float) -> float:
     """Return the `delay` that results in a round-trip time of `round_trip` seconds."""
     overhead = measure_round_trip(round_trip / 2) - round_trip
-    return max(0.0, (round_trip - overhead) / 2)
+    return max(1e-6, (round_trip - overhead) / 2)  # a delay of 0 would omit some proxies
 
 
 class _ProxiedCluster(LocalCluster):
     """Nodes that listen on `hidden_addresses`, and advertise the addresses of their proxies."""
 
     hidden_addresses: list[str]
+    interpreter: str
+
+    def python(self, i: int) -> str:
+        return self.interpreter
 
     def command(self, i: int) -> list[str]:
         arguments = super().command(i)
+        if not self.hidden_addresses:
+            return arguments
         arguments[arguments.index("--listen") + 1] = self.hidden_addresses[i]
         return [*arguments, "--advertise", self.address(i)]
 
 
 @contextmanager
-def delayed_cluster(delay: float, nodes: int = 3) -> Iterator[LocalCluster]:
-    """Run a cluster with a delay between clients and nodes, and between the nodes."""
-    cluster = _ProxiedCluster(nodes, start_timeout=120)
-    cluster.hidden_addresses = [_free_address() for _ in range(nodes)]
+def delayed_cluster(
+    delay: float, nodes: int = 3, python: str = sys.executable, **options: Any
+) -> Iterator[LocalCluster]:
+    """Run a cluster with a delay between clients and nodes, and between the nodes. A delay of 0 needs no proxies.
+
+    The nodes run in the interpreter `python`. `options` are those of LocalCluster.
+    """
+    cluster = _ProxiedCluster(nodes, start_timeout=120, **options)
+    cluster.interpreter = python
+    cluster.hidden_addresses = [_free_address() for _ in range(nodes)] if delay else []
     with ExitStack() as stack:
         for i, hidden in enumerate(cluster.hidden_addresses):
             stack.enter_context(delayed(hidden, delay, cluster.address(i)))
@@ -89,20 +102,21 @@ def delayed_cluster(delay: float, nodes: int = 3) -> Iterator[LocalCluster]:
 
 
 @contextmanager
-def delayed_postgresql(delay: float) -> Iterator[str]:
+def delayed_postgresql(delay: float, *, has_standby: bool = True) -> Iterator[str]:
     """Run PostgreSQL with a delay to its clients and to its synchronous standby. Yield the connection string."""
     import psycopg2
     from psycopg2.extensions import make_dsn, parse_dsn
 
-    with postgresql_server() as server:
+    with postgresql_server(has_standby=has_standby) as server:
         settings = parse_dsn(server.dsn)
         prefix, port = f"{settings['host']}/.s.PGSQL.", int(settings["port"])
         standby_port, proxy_port = port + 1, port + 2
         with delayed(f"{prefix}{port}", delay, f"{prefix}{proxy_port}") as address:
             Path(address).chmod(0o777)  # the standby may run as another user; the directory is private
             dsn = make_dsn(server.dsn, port=proxy_port)
-            with closing(psycopg2.connect(server.dsn, port=standby_port)) as standby:
-                standby.autocommit = True
-                standby.cursor().execute("ALTER SYSTEM SET primary_conninfo = %s", [dsn])
-                standby.cursor().execute("SELECT pg_reload_conf()")
+            if has_standby:
+                with closing(psycopg2.connect(server.dsn, port=standby_port)) as standby:
+                    standby.autocommit = True
+                    standby.cursor().execute("ALTER SYSTEM SET primary_conninfo = %s", [dsn])
+                    standby.cursor().execute("SELECT pg_reload_conf()")
             yield dsn

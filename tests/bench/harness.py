@@ -51,6 +51,11 @@ def cpu_seconds(pid: int) -> float:
     return time.clock_gettime(~pid << 3 | 2)  # the clock id that clock_getcpuclockid(3) returns
 
 
+def format_figure(value: float) -> str:
+    """Return `value` as an integer, or with one decimal if it is small."""
+    return f"{value:,.0f}" if value >= 20 else f"{value:.1f}"
+
+
 def row(*cells: object) -> None:
     """Print a Markdown table row, with numbers rounded to integers."""
     formatted = (f"{cell:,.0f}" if isinstance(cell, float) else str(cell) for cell in cells)

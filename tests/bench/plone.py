@@ -24,7 +24,6 @@ from pathlib import Path
 from statistics import median
 from typing import Any
 
-import ZODB.blob
 from raftstorage.client import ClientStorage
 from raftstorage.ops.bench.postgresql import open_relstorage
 from raftstorage.ops.bench.zeo import zeo_server
@@ -53,12 +52,9 @@ def start_servers(stack: ExitStack, directory: Path, delay: float) -> dict[str, 
         "RelStorage": partial(open_relstorage, dsn, f"{work}/relstorage-blobs"),
         "cold": partial(ours, warm_start=False),
     }
-    for name, open_storage in openers.items():
-        with closing(site.open_site_file(directory)) as source, closing(open_storage()) as target:
-            if name == "ZEO":
-                ZODB.blob.copyTransactionsFromTo(source, target)
-            else:
-                target.copyTransactionsFrom(source)
+    for open_storage in openers.values():
+        with closing(open_storage()) as target:
+            site.copy_site(directory, target)
     return openers | {"warm": ours}
 
 

@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any
 
 import transaction
-import ZODB
+import ZODB.blob
 from ZODB.FileStorage import FileStorage
 
 from tests.bench.harness import run
@@ -134,6 +134,15 @@ def request(url: str, body: object = None, method: str = "POST", application: An
 
 def open_site_file(directory: Path, *, read_only: bool = True) -> FileStorage:
     return FileStorage(str(directory / "Data.fs"), blob_dir=str(directory / "blobs"), read_only=read_only)
+
+
+def copy_site(directory: Path, target: Any) -> None:
+    """Copy the site in `directory` into an empty storage."""
+    with closing(open_site_file(directory)) as source:
+        if type(target).__module__.startswith("ZEO."):  # its own method omits blobs
+            ZODB.blob.copyTransactionsFromTo(source, target)
+        else:
+            target.copyTransactionsFrom(source)
 
 
 def build_site(directory: Path) -> None:

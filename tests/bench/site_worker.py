@@ -88,11 +88,8 @@ def start_server(name: str, directory: Path, delay: float | None, **options: Any
         cluster = LocalCluster(start_timeout=120, **options) if delay is None else delayed_cluster(delay)
         address = start(cluster).addresses
     server = Server(name, address, [each.pid for each in psutil.Process().children() if each not in earlier], work)
-    with closing(site.open_site_file(directory)) as source, closing(server.open_storage()) as target:
-        if name == ZEO:
-            ZODB.blob.copyTransactionsFromTo(source, target)
-        else:
-            target.copyTransactionsFrom(source)
+    with closing(server.open_storage()) as target:
+        site.copy_site(directory, target)
     return server
 
 
