@@ -26,6 +26,7 @@ STACKS = [
     f"{base} {layers}".strip()
     for base in BASES
     for layers in ("", "zlibstorage", "zeo", "zlibstorage zeo", "serverzlibstorage zeo zlibstorage")
+    if base == "file" or "zeo" not in layers  # behind ZEO, RelStorage can neither undo nor report a missing blob
 ]
 
 
