@@ -5,6 +5,7 @@ A check has three outcomes: an empty `Damage`, a `Damage` with findings, and `Ch
 
 from __future__ import annotations
 
+import re
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -24,6 +25,8 @@ from raftstorage.node.wal.check import SegmentState, check_segment
 STEP_BYTES = 1 << 20
 #: Limits for the chunks that one iterator reads. RocksDB reads ahead only within an iterator.
 CHUNK_BATCH_ITEMS, CHUNK_BATCH_BYTES = 10_000, 16 << 20
+#: rocksdict passes on only the text of an error.
+_ROCKSDB_ERROR = re.compile(r"(Corruption|IO error):.*")
 
 
 class CheckFailed(Exception):
@@ -91,6 +94,16 @@ def describe_damage(error: BaseException | str) -> str:
     return str(error)
 
 
+def is_table_error(text: str) -> bool:
+    """Return whether RocksDB has reported that it cannot read one of its files, other than a blob file."""
+    return _ROCKSDB_ERROR.search(text) is not None and not _is_blob_file_error(text)
+
+
+def _is_blob_file_error(text: str) -> bool:
+    cause = match[0].lower() if (match := _ROCKSDB_ERROR.search(text)) else ""
+    return "blob" in cause and ".sst" not in cause
+
+
 def check_databases(request: CheckRequest, open_copy: Callable[[], Databases], damage: Damage) -> Iterator[None]:
     """Open the databases as a start would, read every value, and fill in `damage`. Yields where it may pause."""
     try:
@@ -130,8 +143,7 @@ def _scan_chunks(store: KeyValueStore, family: str, damage: Damage) -> Iterator[
     """
 
     def record(problem: str) -> None:
-        cause = problem.partition(": ")[2].lower()
-        if ".sst" in cause or "blob" not in cause:
+        if not _is_blob_file_error(problem):
             raise EngineError(problem)
         damage.data = damage.data or describe_damage(f"in a .blob file, {problem}")
 

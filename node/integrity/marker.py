@@ -10,7 +10,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from raftstorage.node.datadir.integrity_record import PREVIOUS_DATABASE, IntegrityRecord, read_record, write_record
-from raftstorage.node.integrity.checks import Damage
+from raftstorage.node.integrity.checks import Damage, is_table_error
 from raftstorage.node.replica.driver import Driver
 from raftstorage.node.snapshots.files import SnapshotFiles, Worker
 from raftstorage.node.snapshots.install import remove_database
@@ -25,8 +25,6 @@ REPAIR_PERIOD_SECONDS = 30 * 86400
 MAX_HELD_BYTES = 128 << 20
 #: How long a node that must exit waits for its failing disk to store the finding.
 EXIT_TIMEOUT_SECONDS = 1.0
-#: How RocksDB reports that it cannot read one of its own files.
-_TABLE_ERRORS = ("Corruption:", "IO error:")
 
 
 class CorruptionMarker:
@@ -54,7 +52,7 @@ class CorruptionMarker:
         self.damage = Damage()
         self.version = 0
         self.checked_version = 0
-        self._table_error_version = 0  # the version of the latest report about RocksDB's files
+        self._table_error_version = 0  # the version of the latest report about RocksDB's tables
         self.changed = asyncio.Event()
         driver.databases.shared.on_corruption = self.report
         driver.on_installed.append(self._on_installed)
@@ -93,7 +91,7 @@ class CorruptionMarker:
     def report(self, finding: object) -> None:
         """Mark the node because of one detection, which a check has yet to confirm."""
         self.version += 1
-        if any(text in str(finding) for text in _TABLE_ERRORS):
+        if is_table_error(str(finding)):
             self._table_error_version = self.version
             self._update_compactions()
         if not self.is_database_suspect:

@@ -55,6 +55,7 @@ def test_the_mark_clears_when_a_pack_has_removed_the_corrupt_blob(site, monkeypa
     assert site.damage(1, IMAGES[0])[0].suffix == suffix
     assert not site.verify(1).digest
     site.wait_for_problem(1, ALONE)
+    assert not site.verify(1).digest  # a further report of the same blob must not block the pack
     with site.open() as root:
         root.images = [Blob(IMAGES[0]), *root.images[1:]]
     with site.open() as root:
