@@ -22,7 +22,7 @@ DEFAULT_PAGE_BYTES = 1 << 20
 
 
 class CorruptionReports(dict[str, pb.Failure]):
-    """The failures with `is_corrupt` that one read has received, by address."""
+    """The failures with `is_corrupt` that a read has received, by address."""
 
     def is_unanimous(self, table: ReplicaTable) -> bool:
         """Return whether no replica is left that could have an intact copy.

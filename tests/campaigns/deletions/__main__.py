@@ -69,7 +69,8 @@ class Campaign:
         results = {}
         with start_copy(build_site(self._directory, size), release) as cluster:
             for phase in filter(phases.__contains__, Phase):
-                with events.verify_repeatedly(cluster) if self._verifies and phase in PACKS else nullcontext():
+                verifies = self._verifies and release.is_current and phase in PACKS
+                with events.verify_repeatedly(cluster) if verifies else nullcontext():
                     result = results[phase] = self._run_phase(cluster, size, phase)
                 self.report(f"{phase}: {result}", not release.is_current or meets_targets(phase, result))
         return results
@@ -107,7 +108,7 @@ def main(
     blob_bytes: Annotated[int, typer.Option(min=1, max=256 << 10, help="The size of each blob.")] = 21_000,
     large_commit: Annotated[int, typer.Option(min=20_000, help="Objects in the interrupted commit.")] = 100_000,
     phase: Annotated[list[Phase] | None, typer.Option(help="Run only this phase. Repeatable.")] = None,
-    verify: Annotated[bool, typer.Option(help="Keep `raftstorage verify` running during the packs.")] = False,
+    verify: Annotated[bool, typer.Option(help="Keep the nodes checking their disks during the packs.")] = False,
     old: Annotated[
         Path | None,
         typer.Option(help="An older checkout with a .venv. Its nodes repeat the packs and the replacement."),

@@ -6,7 +6,6 @@ import multiprocessing
 import os
 import random
 import re
-import subprocess
 import tempfile
 import threading
 import time
@@ -28,6 +27,7 @@ from ZODB.blob import Blob
 
 from tests.bench.harness import cpu_seconds
 from tests.campaigns.corruption.damage import damage_file, locate
+from tests.support.commands import run_command
 from tests.support.membership import wait_for_role
 from tests.support.memory import read_memory_field
 from tests.support.polling import wait_for
@@ -87,18 +87,21 @@ def read_memory(pid: int) -> int:
 
 @contextmanager
 def verify_repeatedly(cluster: LocalCluster) -> Iterator[None]:
-    """Run `raftstorage verify`, which includes each node's check of its disk, throughout the block."""
-    done, command = threading.Event(), [cluster.python(0), "-P", "-m", "raftstorage", "verify", cluster.addresses]
+    """Keep every node checking all its files during the block, and let the last check finish.
+
+    The command verifies an empty database, because a pack would interrupt the scan that precedes the check.
+    """
+    done, name = threading.Event(), f"empty-{os.urandom(4).hex()}"
+    run_command("database", "create", name, "--cluster", cluster.addresses, timeout=60).check_returncode()
 
     def verify_until_done() -> None:
         while not done.is_set():
-            with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as process:
-                wait_for(lambda: done.is_set() or process.poll() is not None, "verify", TIMEOUT_SECONDS, 0.2)
-                process.kill()
-                if process.wait() >= 0:  # a pack can overtake the comparison, so only a finding is a failure
-                    print(
-                        f"{'':7}verify exited with {process.returncode}: {process.stdout.read().splitlines()[-1]}"
-                    )
+            began, verified = (
+                time.monotonic(),
+                run_command("verify", f"{cluster.addresses}/{name}", timeout=TIMEOUT_SECONDS),
+            )
+            assert not verified.returncode and "warning" not in verified.stdout, verified.stdout + verified.stderr
+            print(f"{'':7}a check of all nodes took {time.monotonic() - began:.1f} s", flush=True)
 
     with ThreadPoolExecutor(1) as pool:
         runs = pool.submit(verify_until_done)
