@@ -82,9 +82,10 @@ class Trial:
             self._edit_and_check()
 
     def _read_project(self) -> dict[Path, bytes]:
-        """Return all files except the environment and the cache of compiled templates."""
+        """Return all files except the environment, the compiled templates, and the pid file of each Zope run."""
         tops = [each for each in self._backend.iterdir() if each.name not in (".venv", "templates")]
-        return {path: path.read_bytes() for top in tops for path in (top, *top.rglob("*")) if path.is_file()}
+        paths = [path for top in tops for path in (top, *top.rglob("*")) if path.name != "Z4.pid"]
+        return {path: path.read_bytes() for path in paths if path.is_file()}
 
     def _edit_and_check(self) -> None:
         with self._editors.editing():
