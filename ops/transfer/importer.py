@@ -71,7 +71,13 @@ def import_database(
             # The new transactions may need objects of earlier runs, and so may the next run's transactions.
             outcome.lacks_garbage, verify = True, verify is not False
         if verify or (verify is None and start <= outcome.last):
-            copy.verify_copy(source, cluster, Z64 if verify else start, outcome, current_only)
+            try:
+                copy.verify_copy(source, cluster, Z64 if verify else start, outcome, current_only)
+            except CommandError:
+                # The next run compares only its own transactions, and must not succeed if an object is missing.
+                if not (needs_cross_check or source.kind.has_own_reader):
+                    _cross_check_or_reopen(source, cluster, position, outcome)
+                raise
     copy.report_damage(source, outcome)
     outcome.notes += outcome.findings.describe_wrappers(source.blob_advice)
     copy.report_missing_root_mark(cluster, outcome)

@@ -11,6 +11,7 @@ from BTrees.OOBTree import OOBTree
 from raftstorage.client import ClientStorage
 from raftstorage.client.cluster.calls import admin
 from raftstorage.ops.output.errors import CommandError
+from raftstorage.ops.transfer.copy import verify_copy
 from raftstorage.ops.transfer.transactions import TransactionProxy
 from ZODB.blob import Blob
 from ZODB.FileStorage import FileStorage
@@ -220,3 +221,19 @@ def test_objects_without_state_arrive_from_pgjsonb(keeps_history, run, db_addres
         assert Path(connection.root.blob.committed()).read_bytes() == b"file" and len(connection.root.tree) == 0
         with pytest.raises(POSKeyError):
             db.storage.load(p64(3))
+
+
+def test_a_refusal_by_the_comparison_of_a_later_run_lasts_too(run, monkeypatch):
+    write_history(FILE, "1: 0")
+    run(MockStorage(has_index=True))
+    write_history(FILE, "; ".join(f"{number}: 0 {number}" for number in range(2, 200)))
+    storage = MockStorage(make_fault(4, 4), has_index=True)  # not among the samples of a resumption
+
+    def compare_without_fault(*arguments):
+        storage.fault = bool
+        verify_copy(*arguments)
+
+    monkeypatch.setattr("raftstorage.ops.transfer.copy.verify_copy", compare_without_fault)
+    for source in (storage, MockStorage(has_index=True)):
+        with pytest.raises(CommandError, match=r"omitted|differs"):
+            run(source)
