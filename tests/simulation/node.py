@@ -5,6 +5,7 @@ clock.
 from __future__ import annotations
 
 import asyncio
+import random
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import contextmanager
 from functools import cache, partial
@@ -121,6 +122,17 @@ class _SimComponents(NodeComponents):
 
     def find_needed_index(self) -> int | None:
         return self._node.vary_needed_index(super().find_needed_index())
+
+
+class _SimCommitHint(CommitHint):
+    """Production's hint. Its delays have their own random source, so that a save shifts no other disk delay."""
+
+    def __init__(self, node: SimNode) -> None:
+        super().__init__(DIRECTORY, node.wal, node.databases.disk)
+        self._in_thread = partial(node._in_thread, rng=node.world.random(f"hint {node.id} {node.incarnation}"))
+
+    async def save_forever(self, databases: Any, in_thread: object, interval_seconds: float) -> None:
+        await super().save_forever(databases, self._in_thread, interval_seconds)
 
 
 class SimNode:
@@ -261,7 +273,7 @@ class SimNode:
         self.state = state
         self.engine = state.default
         self._checker.on_log_opened(self)
-        self.hint = CommitHint(DIRECTORY, wal, self.databases.disk)
+        self.hint = _SimCommitHint(self)
         remove_stale_databases(DIRECTORY, self.databases.disk)
         recover_state(wal, state, installed, self._identity, record)
         durable = DurableState(wal, state, applied_membership(state, self._identity), self.hint)
@@ -402,11 +414,11 @@ class SimNode:
         kept = self.wal.compaction_point(max_bytes=self._keep_bytes)
         return kept if needed is None else min(kept, needed)
 
-    async def _in_thread(self, function: Callable[[], Done]) -> Done:
+    async def _in_thread(self, function: Callable[[], Done], rng: random.Random | None = None) -> Done:
         """Simulate a worker thread: run `function` after a disk delay, and return after another."""
-        await asyncio.sleep(self.disk_delay())
+        await asyncio.sleep(self.disk_delay(rng))
         result = function()
-        await asyncio.sleep(self.disk_delay())
+        await asyncio.sleep(self.disk_delay(rng))
         return result
 
     def _wall_clock(self) -> float:
@@ -469,8 +481,9 @@ class SimNode:
             return False
         return bool(log.base[0] >= entry.index or log.term(entry.index) == entry.term)
 
-    def disk_delay(self) -> float:
-        return max(0.0, self.disk_hangs_until - self.world.now) + self._fault_rng.uniform(*self.disk_seconds)
+    def disk_delay(self, rng: random.Random | None = None) -> float:
+        hang_seconds = max(0.0, self.disk_hangs_until - self.world.now)
+        return hang_seconds + (rng or self._fault_rng).uniform(*self.disk_seconds)
 
     def send(self, message: Message) -> None:
         self.crash_point("before send")
