@@ -6,16 +6,18 @@ from __future__ import annotations
 
 import functools
 import os
+import re
 import subprocess
 import sys
 from collections import Counter, defaultdict
 from collections.abc import Iterator
-from dataclasses import replace
 from pathlib import Path
 from unittest import mock
 
 import pytest
 import typer
+from raftstorage.client.cluster.streams.replicas import Replicas
+from raftstorage.node.snapshots.install import POINTER_FILE
 
 from tests.simulation.__main__ import main
 from tests.simulation.blob_workload import CARRIED_SCENARIO
@@ -23,8 +25,12 @@ from tests.simulation.campaign import Campaign
 from tests.simulation.contenders import RESERVATION_SCENARIO
 from tests.simulation.corruption.scenario import CORRUPTION_SCENARIO
 from tests.simulation.crash_points import CRASH_POINTS, DIRECTORY_STEP, PACK_POINTS
+from tests.simulation.faults import Fault
+from tests.simulation.hosting import HostingPlan
 from tests.simulation.invariants import InvariantChecker
+from tests.simulation.network import NetworkConditions
 from tests.simulation.node import SimNode, without_restart_records
+from tests.simulation.node_environment import Crash
 from tests.simulation.restores import RESTORE_SCENARIO
 from tests.simulation.simulation import Plan, Result, Simulation
 from tests.simulation.subscriber import Subscriber
@@ -99,7 +105,6 @@ def test_a_seed_passes(number: int) -> None:
     assert not run(number).failure
 
 
-@without_restart_records()
 def test_the_checker_follows_a_recovery_that_applies_and_compacts_entries() -> None:
     """In this run, a sole voter with blob files exits after a failed sync, and finds three entries in its log."""
     on_started, compacted = InvariantChecker.on_started, []
@@ -113,28 +118,24 @@ def test_the_checker_follows_a_recovery_that_applies_and_compacts_entries() -> N
     assert max(compacted) > 0, "no recovery compacted an unreported entry: choose another seed"
 
 
-@without_restart_records()
 def test_the_checker_accepts_a_pack_before_the_first_subscription() -> None:
     with mock.patch.object(Subscriber, "check", autospec=True, side_effect=Subscriber.check) as check:
         assert not Simulation(Plan.draw(12310141)).run().failure
     assert any(call.args[1].packed_unsubscribed for call in check.call_args_list), "choose another seed"
 
 
-@without_restart_records()
-def test_leadership_reaches_a_voter_whose_last_write_was_slow_after_the_next_commit() -> None:
-    result = Simulation(Plan.draw(31200478)).run()
-    assert not result.failure
-    assert result.counts["slow disks in an idle cluster"], "choose another seed"
-
-
-@without_restart_records()
 def test_joint_commits_resume_after_a_pack_has_passed_a_disconnected_client() -> None:
+    """The default database's two workloads keep packing. No epoch proves that a teller's last tid has survived."""
+    faults = (Fault(0.3, "split and reset", (1,), 3.0, "11"),)
+    plan = Plan("tellers", 1, 2, 3.5, 0.03, NetworkConditions(), faults, packs=0.2, hosting=HostingPlan(("shop",)))
     trace: list[str] = []
-    assert not Simulation(Plan.draw(33000972), trace.append).run().failure
-    assert any("c16 restarts at" in line for line in trace), "choose another seed"
+    simulation = Simulation(plan, trace.append)
+    simulation.limits.is_enabled = simulation.limits.checks_full_disks = False
+    with mock.patch.object(Replicas, "_record_epoch"):
+        assert not simulation.run().failure
+    assert any(re.search("c1[35] restarts at", line) for line in trace), "no teller restarts: move the fault"
 
 
-@without_restart_records()
 def test_the_checker_accepts_a_restored_nodes_snapshot_that_a_restart_installs() -> None:
     on_started, adopted = InvariantChecker.on_started, []
 
@@ -148,18 +149,31 @@ def test_the_checker_accepts_a_restored_nodes_snapshot_that_a_restart_installs()
     assert any(adopted), "no restart installed a restored node's snapshot: choose another seed"
 
 
+def interrupt_first_activation() -> Result:
+    """Kill a lagging node just after it renames its `database` file, and cut its power soon after the restart."""
+    faults = (Fault(0.0, "isolate", (3,), 2.5), Fault(0.0, "cut the log of", (), 4.0))
+    simulation = Simulation(Plan("activation", 3, 2, 4.0, 0.1, NetworkConditions(), faults))
+    simulation.limits.is_enabled = simulation.limits.checks_full_disks = False
+    node = simulation.nodes[3]
+
+    def arm_crash(step: str) -> int:
+        if step.startswith("rename") and step.endswith(f"/{POINTER_FILE}") and node.incarnation == 1:
+            node.crash = Crash(DIRECTORY_STEP, passes=0, power=False, seconds=0.01)
+            simulation.injector.schedule([Fault(0.02, "cut the power of", (node.id,), 0.1)])
+        return 0
+
+    node.databases.disk.fails = arm_crash
+    with mock.patch("tests.simulation.node.POWER_CUTS", ("nothing",)):
+        return simulation.run()
+
+
 @without_restart_records()
 def test_a_first_snapshot_survives_a_crash_in_its_activation_and_a_later_power_cut() -> None:
     """The node crashes before it syncs the rename of its `database` file, so the next start must sync it."""
-    plan = Plan.draw(31500177)
-    # The seed's crashes must come two steps later, which the node takes to mark the fetched database.
-    faults = (
-        replace(each, number=each.number + 2) if each.detail == DIRECTORY_STEP else each for each in plan.faults
-    )
-    plan = replace(plan, faults=tuple(faults))
-    assert not Simulation(plan).run().failure
+    result = interrupt_first_activation()
+    assert (result.failure, result.crashes[DIRECTORY_STEP]) == ("", 1)
     with mock.patch("tests.simulation.node.remove_stale_databases"):  # this function makes the sync
-        assert "rejects an intact directory" in Simulation(plan).run().failure, "choose another seed"
+        assert "rejects an intact directory" in interrupt_first_activation().failure
 
 
 @pytest.mark.timeout(600)

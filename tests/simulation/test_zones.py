@@ -48,6 +48,17 @@ def test_the_other_nodes_learn_that_a_leader_gave_up_for_a_stalled_disk() -> Non
     assert not known[0] and known[-1]
 
 
+def test_leadership_reaches_a_voter_whose_last_write_was_slow_after_the_next_commit() -> None:
+    faults = tuple(slow((NEAR,), 0.3))
+    simulation = Simulation(Plan("zones", 3, 1, 4.3, 0.1, NetworkConditions(), faults, has_leader_zone=True))
+    simulation.limits.is_enabled = simulation.limits.checks_full_disks = False
+    for node in simulation.nodes.values():
+        node.zones = replace(node.zones, zone="a" if node.id == NEAR else "b", leader_zone="a")
+    result = simulation.run()
+    assert result.failure == ""
+    assert result.counts["slow disks in an idle cluster"] == result.counts["leaders in their zone"] == 1
+
+
 def test_the_checker_notices_leadership_that_never_settles() -> None:
     simulation = Simulation(Plan("zones", 3, 1, 1.0, 0.1, NetworkConditions(), (), has_leader_zone=True))
     for node in simulation.nodes.values():
