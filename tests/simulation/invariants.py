@@ -149,6 +149,11 @@ class InvariantChecker:
             self._compare_digest(node)
         self._copies.add((directory, digest))
 
+    def on_transferred(self, node: SimNode, digest: bytes) -> None:
+        """Check that a completed transfer has not altered the files, even if the node rejects them later."""
+        if all(each != digest for _, each in self._copies):
+            raise Violation(f"{node.name} completes a transfer of files that match no checkpoint")
+
     def on_fetched(self, node: SimNode, directory: str, digest: bytes) -> None:
         """Check that the fetched snapshot matches a checkpoint. A repair may store it under a spare name."""
         names = {name for name, each in self._copies if each == digest}

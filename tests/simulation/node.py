@@ -511,6 +511,11 @@ class SimNode:
         """Report a checkpoint. `directory` is its name once installed, and `digest` is the hash of its files."""
         self._checker.on_checkpoint(self, directory, digest)
 
+    def on_transferred(self, digest: bytes) -> None:
+        """Report that a fetched snapshot is about to be checked for corrupt data."""
+        with self.world.record_violation():
+            self._checker.on_transferred(self, digest)
+
     def on_fetched(self, directory: str, digest: bytes) -> None:
         """Report that a fetched snapshot is about to be opened."""
         self.world.log(f"{self.name} has fetched {directory}")

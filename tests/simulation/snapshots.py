@@ -146,6 +146,8 @@ class Databases:
                 store.blob_files = self._stores[request.original.name].blob_files
             return SimDatabases(store)
 
+        if request.directory.parent == DIRECTORY:  # a fetched snapshot, whose rejection would hide a bad transfer
+            self._node.on_transferred(digest(self.disk.directory_contents(request.directory)))
         await asyncio.sleep(self.check_seconds)
         damage = Damage()
         list(check_segments(request.segments, self._node.files.read_all, damage))
