@@ -10,10 +10,10 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from tests.simulation.mutants.sites import BY_NAME, CAUGHT, MANY_SITES_MUTANTS
+from tests.simulation.mutants.sites import BY_NAME, CAUGHT, MANY_SITES_MUTANTS, MISSED_PACK_MUTANT
 from tests.simulation.sites.many_sites import run_many_sites
 from tests.simulation.sites.scenario import Outcome
-from tests.simulation.sites.two_sites import run_one
+from tests.simulation.sites.two_sites import run_missed_pack, run_one
 from tests.support.seeds import check_recorded_seed
 
 SEED_COUNT = 8
@@ -45,7 +45,14 @@ def test_sites_keep_their_guarantees(run: Run) -> None:
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize("name", BY_NAME)
 def test_every_mutant_is_caught(run: Run, name: str) -> None:
-    check_recorded_seed(CAUGHT[name], lambda seed: run(seed, name).failure, SEEDS)
+    scenario = run_missed_pack if name == MISSED_PACK_MUTANT else run_one
+    check_recorded_seed(CAUGHT[name], lambda seed: run(seed, name, scenario=scenario).failure, SEEDS)
+
+
+def test_a_secondary_site_shows_only_past_states_after_a_missed_pack(run: Run) -> None:
+    outcome = run(CAUGHT[MISSED_PACK_MUTANT], scenario=run_missed_pack)
+    assert outcome.failure == ""
+    assert outcome.counts["transactions replicated"] < outcome.counts["commits"], "no pack has passed the site"
 
 
 def test_runs_are_deterministic(run: Run) -> None:

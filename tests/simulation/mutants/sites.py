@@ -146,7 +146,7 @@ MANY_SITES_MUTANTS = {
 #: The mutants of the two-site simulator, each with a seed that catches it.
 _CAUGHT: dict[Callable[[], AbstractContextManager[object]], int] = {
     hides_that_a_pack_did_not_wait: 0,
-    serves_snapshots_that_a_missed_pack_broke: 12,
+    serves_snapshots_that_a_missed_pack_broke: 1,
     leaves_blobs_out: 0,
     promotes_without_the_final_catch_up: 3,
     accepts_writes_while_fenced: 0,
@@ -157,5 +157,7 @@ _CAUGHT: dict[Callable[[], AbstractContextManager[object]], int] = {
     hides_a_failover_from_transactions: 14,
     reports_an_unknown_outcome_as_lost: 0,
 }
+#: Few random runs catch this mutant, so its seed is for `run_missed_pack`.
+MISSED_PACK_MUTANT = serves_snapshots_that_a_missed_pack_broke.__name__
 BY_NAME = {mutant.__name__: mutant for mutant in _CAUGHT}
 CAUGHT = {mutant.__name__: seed for mutant, seed in _CAUGHT.items()}

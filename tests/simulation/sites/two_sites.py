@@ -8,6 +8,7 @@ from functools import partial
 
 from tests.simulation.faults import LEADER, Fault
 from tests.simulation.mutants.sites import BY_NAME
+from tests.simulation.node import PACK_WAIT_SECONDS
 from tests.simulation.sites.applications import Reader, Writer
 from tests.simulation.sites.scenario import Outcome, Scenario
 from tests.simulation.sites.site import Site
@@ -189,6 +190,32 @@ class TwoSites(Scenario):
 
         if not any(each.missed or each.promotions for each in self._oracle.sites.values()):
             self._expect(same, "the sites do not converge")
+
+
+class MissedPack(TwoSites):
+    """The only fault is a pause of replication, which outlasts the time for which packs wait."""
+
+    def _run(self) -> None:
+        first, second = self._sites
+        for site in self._sites:
+            for node in site.nodes.values():
+                node.pack_wait_seconds = PACK_WAIT_SECONDS
+            site.start()
+        self._start(Writer, first, [first])
+        self._expect(lambda: bool(self._results.acknowledged), "the first site does not start")
+        self._administrator.follow(first, second)
+        self._expect(lambda: self._oracle.replicated > 0, "the second site does not follow")
+        self._start(Reader, second, [second])
+        seconds = 4 * PACK_WAIT_SECONDS
+        for follower in self._administrator.followers.values():
+            follower.pause(seconds)
+        self._wait(seconds)
+        self._end()
+
+
+def run_missed_pack(seed: int, mutant: str = "") -> Outcome:
+    with BY_NAME[mutant]() if mutant else nullcontext():
+        return MissedPack(seed).run()
 
 
 def run_one(seed: int, mutant: str = "", trace: Trace | None = None) -> Outcome:
