@@ -214,7 +214,7 @@ def test_every_guarantee_holds() -> None:
     ],
 )
 def test_every_guarantee_holds_in_a_scenario(scenario: str, events: list[str]) -> None:
-    seeds = range(7 if scenario == CARRIED_SCENARIO else 5)  # enough to reach every event
+    seeds = range(9 if scenario == CARRIED_SCENARIO else 5)  # enough to reach every event
     results = [Simulation(Plan.draw(seed, [scenario])).run() for seed in seeds]
     assert {seed: result.failure for seed, result in enumerate(results) if result.failure} == {}
     assert [event for event in events if not any(result.totals().get(event) for result in results)] == []
