@@ -142,7 +142,7 @@ class SimNode:
     `address`.
     """
 
-    store_type = SimStore
+    store_type: type[SimStore] = SimStore
     worker_type = SimWorker
     tick_seconds = 0.05
     level = SUBSCRIPTIONS_LEVEL

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import math
-from typing import cast
+from collections.abc import Collection
+from typing import ClassVar, cast
 
 from tests.simulation.corruption.node import CorruptibleNode
 from tests.simulation.corruption.store import BLOB_FILE
@@ -21,7 +22,7 @@ class SteppedCorruptibleNode(SteppedNode, CorruptibleNode):
 class CorruptCluster(Maintenance):
     """Three nodes with a few blobs, which have left the logs unless `keeps_log`. Only `subject` has steps."""
 
-    events = (*COMMON_EVENTS, Event.POWER_CUT, Event.SHUTDOWN)
+    events: ClassVar[Collection[Event]] = (*COMMON_EVENTS, Event.POWER_CUT, Event.SHUTDOWN)
     node_type = SteppedCorruptibleNode
 
     def __init__(self, cluster: Cluster, *, keeps_log: bool = False) -> None:
