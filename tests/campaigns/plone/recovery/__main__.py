@@ -5,8 +5,8 @@
 The site is a named database on three nodes with TLS, and has an encrypted backup in a SeaweedFS bucket. The folder
 is recovered from the history while editors save, and from the backup after a pack. Each time, the folder must be
 as it was before the deletion, and the other pages as they were after it. Both recipes for a copy then run twice.
-A Classic UI site gets the cases of `classic.py` and `intact.py`, and the model test of `model.py` with COUNT seeds
-from N.
+A Classic UI site gets the cases of `classic.py`, `intact.py` and `ordinary.py`, and the model test of `model.py`
+with COUNT seeds from N.
 
 PLONE is an environment with Plone and RaftStorage. DIRECTORY must be new, and keeps the logs.
 """

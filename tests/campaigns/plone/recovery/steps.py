@@ -23,7 +23,7 @@ from ZODB.POSException import POSKeyError
 from zope.component import getUtility
 from zope.lifecycleevent import modified
 
-from tests.campaigns.plone.recovery import classic, content, intact, model
+from tests.campaigns.plone.recovery import classic, content, intact, model, ordinary
 from tests.campaigns.plone.recovery.facts import Facts, collect_facts, walk
 from tests.campaigns.plone.recovery.script import read_advice, remove, run_undelete
 
@@ -293,7 +293,7 @@ def create_classic(app: Any) -> None:
 
 def check_classic(app: Any) -> None:
     site = content.log_in(app, "classic")
-    for check in intact.CHECKS + classic.CHECKS:
+    for check in (*intact.CHECKS, *classic.CHECKS, ordinary.check_editors_actions):
         check(app, folder := content.add(site, "Folder", check.__name__.replace("_", "-")))
         remove(folder)
         print(f"{check.__name__} passed")
