@@ -18,7 +18,7 @@ from tests.support.commands import COMMAND, ForkedProcess, install_forking_comma
 from tests.support.manual import read_blocks
 from tests.support.polling import wait_for
 
-SAMPLE = ("table/zeros/leader/verify", "logged-blob/bit/both/read")
+SAMPLE = ("logged-blob/bit/both/read", pytest.param("table/zeros/leader/verify", marks=pytest.mark.thorough))
 THOROUGH_SAMPLE = (
     "rocksdb-blob/truncated/follower/read",
     "manifest/zeros/follower/verify",
