@@ -23,7 +23,7 @@ from raftstorage.node.wal.check import SegmentState, check_segment
 
 #: The size of one read from a blob file, and the bytes that a check reads between two pauses.
 STEP_BYTES = 1 << 20
-#: Limits for the chunks that one iterator reads. RocksDB reads ahead only within an iterator.
+#: Limits for the chunks that a single iterator reads. RocksDB reads ahead only within an iterator.
 CHUNK_BATCH_ITEMS, CHUNK_BATCH_BYTES = 10_000, 16 << 20
 #: rocksdict passes on only the text of an error.
 _ROCKSDB_ERROR = re.compile(r"(Corruption|IO error):.*")
