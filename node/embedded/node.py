@@ -8,6 +8,9 @@ An embedded node uses the same Raft core, log, engine and service as a standalon
 - Corruption or a failed write stops the node and its storages, but not the process.
 
 All storages of a process that open the same directory share one node; see `acquire_node`.
+
+grpcio imports `grpc._utilities` on first use. This module imports it in advance, because under gevent an import in
+the node's thread can hang.
 """
 
 from __future__ import annotations
@@ -27,6 +30,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple, NoReturn
 
+import grpc._utilities  # type: ignore[import-not-found, import-untyped, unused-ignore]  # noqa: F401
 from prometheus_client import Gauge
 from raftstorage.node.assembly import Environment, NodeComponents, Settings
 from raftstorage.node.datadir.clone_detection import record_start, recorded_inode
