@@ -20,7 +20,8 @@ TEST_RESTORE_PREFIX = "raftstorage-trial-"
 #: The names that a node generates once it has written `node.json`, by subdirectory. It deletes no other names.
 _GENERATED_NAMES = {
     "": re.compile(
-        rf"spare|job-timers|(starts|commit-hint|newest-segment)(\.tmp)?|{GENERATED_NAME.pattern}|{INTEGRITY_NAME.pattern}"
+        rf"spare|job-timers|(starts|commit-hint|newest-segment)(\.tmp)?"
+        rf"|{GENERATED_NAME.pattern}|{INTEGRITY_NAME.pattern}"
     ),
     "snapshots": SNAPSHOT_NAME,
     "incoming": STAGED_NAME,

@@ -93,7 +93,7 @@ class LogCompactor:
 async def compact_log(driver: Driver, wal: Wal, index: int) -> None:
     """Drop the entries up to `index`, which the database must have on disk."""
     await driver.in_writer(lambda: wal.write_base(index))
-    if index >= wal.base[0]:  # a snapshot may have advanced the base meanwhile
+    if index >= wal.first_index() - 1:  # a snapshot may have advanced the base meanwhile
         wal.compact(index)
     await delete_unneeded_segments(driver, wal)
     log.info("compacted the log", extra={"first_index": wal.first_index()})

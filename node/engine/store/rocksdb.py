@@ -272,7 +272,8 @@ class RocksStore:
         try:
             table = table_bytes(shutil.disk_usage(directory if directory.exists() else directory.parent).total)
             options = _options(cache_bytes, table)
-            options.set_disable_auto_compactions(not compacts)
+            if not compacts:
+                options.set_disable_auto_compactions(True)
             options.set_use_direct_reads(has_direct_reads)
             # Pass the column family explicitly. Otherwise the options saved when the database was created would
             # apply.
