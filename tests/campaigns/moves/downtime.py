@@ -26,7 +26,7 @@ from raftstorage.ops.local import LocalCluster
 from ZODB.blob import Blob
 
 from tests.bench.delay import calibrate, delayed
-from tests.campaigns.moves.sites import Release
+from tests.campaigns.moves.commands import Release
 
 OBJECTS_PER_TRANSACTION = 20
 PROXY_PORT = 5434  # only the name of a socket file

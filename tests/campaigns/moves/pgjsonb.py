@@ -19,7 +19,8 @@ from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.ops.bench.postgresql import postgresql_server
 from raftstorage.ops.local import LocalCluster
 
-from tests.campaigns.moves.sites import Release, edit_site, read_site, undo_last
+from tests.campaigns.moves.commands import Release
+from tests.support.edited_sites import edit_site, read_site, undo_last
 
 
 def move_site(section: str, directory: Path, addresses: str, release: Release, rng: random.Random) -> None:

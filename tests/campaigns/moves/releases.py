@@ -24,7 +24,8 @@ from raftstorage.client import ClientStorage
 from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.ops.local import LocalCluster
 
-from tests.campaigns.moves.sites import Release, edit_site, read_site, undo_last
+from tests.campaigns.moves.commands import Release
+from tests.support.edited_sites import edit_site, read_site, undo_last
 
 KINDS = ("path", "section", "zeo", "zeo-zlib", "relstorage", "history-free")
 SIDES = ("old", "new")

@@ -99,6 +99,7 @@ def test_follower_with_a_full_disk_exits_and_recovers_without_affecting_clients(
         {re.sub(r"[0-9a-f]{6,}", "*", path.name) for path in cluster.node_directory(i).rglob("*")}
         for i in (FOLLOWER, 1)
     )
+    mine -= {"commit-hint", "commit-hint.tmp"}  # each node saves its hint in its own time, under these two names
     assert mine - others <= {"LOG.old.*", "*.sst", "format"}, "only a restart may add files"
 
 

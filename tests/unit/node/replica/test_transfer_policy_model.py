@@ -29,6 +29,7 @@ class Node:
     down_until: float = -inf
     full_until: float = -inf
     slow_until: float = -inf
+    corrupt_until: float = -inf
     unhealthy_at: float = 0
     resigned_at: float = -inf
     notes: dict[int, ZoneNote] = field(default_factory=dict)
@@ -89,6 +90,8 @@ class Model:
             self.leader.policy.record_resignation(self.term, now + self.leader.clock_offset)
             self.leader.resigned_at = now
             self.hand_over(rng.choice([each for each in self.running if each is not self.leader]))
+        elif chance < 0.016 and not node.is_old:
+            node.corrupt_until = now + 100
 
     def disk_wait(self, node: Node) -> float:
         return 0.6 if self.now < node.slow_until else 0.05
@@ -116,7 +119,11 @@ class Model:
         leader, now = self.leader, self.now
         seen = Interval(
             {
-                node.id: Voter(has_space=now >= node.full_until, wait=self.disk_wait(node))
+                node.id: Voter(
+                    has_space=now >= node.full_until,
+                    wait=self.disk_wait(node),
+                    is_corrupt=now < node.corrupt_until,
+                )
                 for node in self.running
                 if node is not leader
             },
@@ -124,6 +131,7 @@ class Model:
             is_disk_full=now < leader.full_until,
             own_wait=self.disk_wait(leader),
             is_job_running=now < self.job_until,
+            is_corrupt=now < leader.corrupt_until,
             zone_notes=leader.notes,
             disk_wait=self.disk_wait(leader),
         )
@@ -135,7 +143,10 @@ class Model:
             assert target.zones.zone == target.zones.leader_zone == leader.zones.leader_zone != leader.zones.zone
             assert now - self.zone_transfer_at >= PAUSE and now - target.resigned_at >= PAUSE
             assert now - target.unhealthy_at >= HEALTHY and now >= self.job_until
+            assert now >= target.corrupt_until
             self.zone_transfer_at = now
+        elif transfer.reason is Reason.CORRUPTION:
+            assert max(target.corrupt_until, target.full_until) <= now < leader.corrupt_until
         else:
             leader.resigned_at = now
         self.hand_over(target)

@@ -419,7 +419,7 @@ TABLE = HEALTHY | {
         {}, halt_blob_store, "degraded", "is halted.*blobs adopt", "BlobStoreHalted", "healthy"
     ),
     "verify finds corruption": Row(
-        NO_BACKUP, verify_corrupt_data, "degraded", "found corrupt data", "DataCorrupt JobFails", "degraded"
+        NO_BACKUP, verify_corrupt_data, "degraded", "found corrupt data", "DataCorrupt JobFails"
     ),
     "chart's verify never ran": Row(
         CHART | {"separate_job": ["verify=0.001s"]}, do_nothing, "degraded", "component=verify", "JobFails"

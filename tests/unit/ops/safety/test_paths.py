@@ -44,6 +44,7 @@ DECOYS = (
     "spare", "starts", "starts.tmp", "socket", "db-2026-12/CURRENT", "removed-db/a", "disposable-db-2026-12",
     "database", "database.tmp", "node.tmp", "incoming/files/a", "incoming/manifest", "warm/new",
     f"snapshots/{'a' * 32}/a", "test-restore/raftstorage-trial-1/a", "commit-hint", "newest-segment",
+    "integrity.json", "before-corrupt-snapshot/a", "job-timers",
 )  # fmt: skip
 #: Any of these makes a directory look like a corrupt node's.
 NODE_FILES = "node.json", "log/a", "db/a"

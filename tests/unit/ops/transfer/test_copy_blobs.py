@@ -278,8 +278,8 @@ class Picture(Blob):
 def test_blob_records_are_recognized_as_in_zodb(protocol: int) -> None:
     for made in (Blob, Picture, PersistentMapping, (Blob, ()), "cZODB.blob\nBlob\n."):
         data = pickle.dumps(made, protocol) + pickle.dumps(None, protocol)
-        assert is_blob_record(data) == ZODB.blob.is_blob_record(data)
-        assert is_blob_record(data) == (made is Blob)
+        assert ZODB.blob.is_blob_record(data) == (made is Blob)
+        assert is_blob_record(data) == (made in (Blob, (Blob, ()))), "ZODB loads both spellings as a blob"
     data = ObjectWriter().serialize(Blob())
     assert is_blob_record(data) and ZODB.blob.is_blob_record(data)
 

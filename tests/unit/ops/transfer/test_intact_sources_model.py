@@ -10,7 +10,7 @@ import ZODB.config
 from raftstorage.client import ClientStorage
 from raftstorage.ops.transfer import importer
 
-from tests.campaigns.moves.sites import edit_site, read_site, undo_last
+from tests.support.edited_sites import edit_site, read_site, undo_last
 from tests.unit.ops.transfer.files import run_import
 
 pytestmark = pytest.mark.integration

@@ -73,7 +73,8 @@ def test_transactions_match_the_model_across_packs_restarts_and_snapshots(rng):
         )
         rng.shuffle(engines)
         if step == "remove":
-            engines[0].packs.pack_step(rng.choice([1, 4, 100]))
+            for _ in range(rng.choice([1, 1, 1000])):  # a step ends early at deleted keys
+                engines[0].packs.pack_step(rng.choice([1, 4, 100]))
         elif step == "restart":
             engines[0] = StoreEngine(engines[0].databases.shared.store)
         elif step == "snapshot":

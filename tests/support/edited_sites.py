@@ -1,35 +1,15 @@
-"""A small application for the campaigns, and the commands of one release."""
+"""A small application with pages and blobs, for tests of copies."""
 
 from __future__ import annotations
 
-import json
 import random
-import sys
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, NamedTuple
+from typing import Any
 
 from BTrees.OOBTree import OOBTree
 from ZODB.blob import Blob
 from ZODB.POSException import UndoError
-
-from tests.bench.program import Program
-
-
-class Result(NamedTuple):
-    status: int
-    output: str
-    errors: str
-    cpu_seconds: float
-
-
-class Release(Program):
-    def __init__(self, python: str = sys.executable) -> None:
-        super().__init__(Path(__file__).with_name("runner.py"), python=python)
-
-    def run(self, directory: Path, *arguments: str, kill_after: int = 0) -> Result:
-        self.write_line(json.dumps([str(directory), arguments, kill_after]))
-        return Result(*json.loads(self.read_line()))
 
 
 def edit_site(db: Any, rng: random.Random, count: int, keys: int = 8) -> None:
