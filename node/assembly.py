@@ -46,7 +46,7 @@ from raftstorage.node.replica.snapshots import SnapshotInstaller, checkpoint
 from raftstorage.node.replica.state import Observer, Transport
 from raftstorage.node.replica.transfer_policy import ZoneSettings
 from raftstorage.node.replica.transfer_watcher import PeerReports, TransferWatcher
-from raftstorage.node.service.validation import SessionLimits
+from raftstorage.node.service.settings import ServiceSettings
 from raftstorage.node.snapshots.receiver import SnapshotFetcher
 from raftstorage.node.snapshots.sender import SnapshotStore, receiver_name
 from raftstorage.node.snapshots.types import SnapshotSource
@@ -60,7 +60,7 @@ class Settings:
 
     raft: Config
     tick_seconds: float
-    limits: SessionLimits
+    limits: ServiceSettings
     log_keep_bytes: int
     log_keep_seconds: float
     max_replay_entries: int | None = None

@@ -58,9 +58,9 @@ from raftstorage.node.service.handshake import ReadShare
 from raftstorage.node.service.reads.warm_list import WarmListFiles
 from raftstorage.node.service.router import StorageRouter
 from raftstorage.node.service.server import GrpcServer
+from raftstorage.node.service.settings import ServiceSettings
 from raftstorage.node.service.storage import StorageService
 from raftstorage.node.service.tier import has_offloaded_blobs, tier_status
-from raftstorage.node.service.validation import SessionLimits
 from raftstorage.node.snapshots.receiver import SnapshotFetcher
 from raftstorage.node.snapshots.sender import ServeOptions, SnapshotStore
 from raftstorage.node.upkeep.facts import estimate_restore_bytes
@@ -254,7 +254,7 @@ class Node:
                 piggyback_commit=True,
             ),
             tick_seconds=options.tick_ms / 1000,
-            limits=self._read_limits(),
+            limits=self._read_service_settings(),
             log_keep_bytes=options.log_keep_bytes,
             log_keep_seconds=options.log_keep_seconds,
             disk_reserve_bytes=options.disk_reserve_bytes,
@@ -283,9 +283,9 @@ class Node:
         )
         return NodeComponents(self.identity, durable, settings, environment, replication)
 
-    def _read_limits(self) -> SessionLimits:
+    def _read_service_settings(self) -> ServiceSettings:
         options = self.options
-        return SessionLimits(
+        return ServiceSettings(
             max_record_bytes=options.max_record_bytes,
             max_transaction_bytes=options.max_transaction_bytes,
             max_blob_bytes=options.max_blob_bytes,

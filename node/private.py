@@ -31,7 +31,7 @@ from raftstorage.node.embedded.node import CACHE_BYTES, LOG_KEEP_BYTES, MIN_BALL
 from raftstorage.node.node import Node
 from raftstorage.node.options import NodeOptions
 from raftstorage.node.process.runtime import EXIT_FATAL, SWITCH_INTERVAL_SECONDS
-from raftstorage.node.service.validation import SessionLimits
+from raftstorage.node.service.settings import ServiceSettings
 from raftstorage.proto.addresses import UNIX_PREFIX
 from raftstorage.proto.util.event_loop import new_event_loop
 from raftstorage.proto.util.malloc import keep_freed_memory
@@ -52,8 +52,8 @@ class _PrivateOptions(NodeOptions):
 class _PrivateNode(Node):
     """A node that waits for its only client indefinitely, and leaves a directory as small as an embedded one."""
 
-    def _read_limits(self) -> SessionLimits:
-        return replace(super()._read_limits(), expires_uploads=False)
+    def _read_service_settings(self) -> ServiceSettings:
+        return replace(super()._read_service_settings(), expires_uploads=False)
 
     @contextmanager
     def _open_durable_state(self) -> Iterator[DurableState]:

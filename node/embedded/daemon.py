@@ -26,7 +26,7 @@ from pathlib import Path
 from raftstorage.node.embedded.node import DEFAULT_LIMITS, DirectoryInUse, EmbeddedNode
 from raftstorage.node.embedded.ownership import drop_root_privileges, wait_until_daemon_unneeded
 from raftstorage.node.embedded.spawn import WAITING_LINE, spawn_lock
-from raftstorage.node.service.validation import SessionLimits
+from raftstorage.node.service.settings import ServiceSettings
 from raftstorage.proto.util.event_loop import new_event_loop
 from raftstorage.proto.util.malloc import keep_freed_memory
 from raftstorage.proto.util.open_files import raise_open_files_limit
@@ -58,7 +58,7 @@ def main(arguments: Sequence[str]) -> None:
         _write_to_parent(str(error) or type(error).__name__)
 
 
-async def _serve(path: Path, mode: str, limits: SessionLimits) -> None:
+async def _serve(path: Path, mode: str, limits: ServiceSettings) -> None:
     stop = asyncio.Event()
     lock_timeout = TRANSFER_LOCK_TIMEOUT_SECONDS if mode == "next" else FREE_LOCK_TIMEOUT_SECONDS
     node = EmbeddedNode(path, lambda error: stop.set(), limits, lock_timeout=lock_timeout, chdir=True)

@@ -71,7 +71,7 @@ from raftstorage.node.raft.types import Config
 from raftstorage.node.replica.admission import Amount
 from raftstorage.node.replica.driver import Driver
 from raftstorage.node.rpc.server import PortInUse, Server
-from raftstorage.node.service.validation import SessionLimits
+from raftstorage.node.service.settings import ServiceSettings
 from raftstorage.node.versions import VERSIONS
 from raftstorage.proto import (
     MAX_RECORD_BYTES_DEFAULT,
@@ -91,7 +91,7 @@ __all__ = ["CannotOpen", "NodeHandle", "acquire_node", "acquire_or_connect", "ch
 log = logging.getLogger(__name__)
 
 #: The same default limits as a standalone node has (see `options.py`).
-DEFAULT_LIMITS = SessionLimits(
+DEFAULT_LIMITS = ServiceSettings(
     max_record_bytes=MAX_RECORD_BYTES_DEFAULT, max_transaction_bytes=MAX_TRANSACTION_BYTES_DEFAULT
 )
 #: Bytes of log applied per event loop iteration.
@@ -198,7 +198,7 @@ class EmbeddedNode:
         self,
         path: Path,
         on_failure: Callable[[BaseException], None],
-        limits: SessionLimits,
+        limits: ServiceSettings,
         *,
         exclusive: bool = False,
         lock_timeout: float = 0.0,

@@ -28,8 +28,9 @@ from raftstorage.node.replica.driver import Driver
 from raftstorage.node.service.responses import Responder, count_commit
 from raftstorage.node.service.rollback_detection import find_epoch
 from raftstorage.node.service.session import ClientSession, InvalidationCursor
+from raftstorage.node.service.settings import ServiceSettings
 from raftstorage.node.service.storage import StorageService
-from raftstorage.node.service.validation import SessionLimits, parse_transaction
+from raftstorage.node.service.validation import parse_transaction
 from raftstorage.node.transactions.errors import outcome_event
 from raftstorage.node.transactions.oids import Reply
 from raftstorage.node.transactions.pending import LockRequest, PendingTransaction
@@ -131,7 +132,7 @@ class LocalSession(ClientSession):
     #: event is built. Like `receive`, this callback must not call the service until the next event loop iteration.
     changed: Callable[[bytes, Sequence[bytes]], object] | None = None
 
-    def __init__(self, limits: SessionLimits, receive: Receive) -> None:
+    def __init__(self, limits: ServiceSettings, receive: Receive) -> None:
         super().__init__(limits)
         self._receive = receive
         self.invalidate_in_process = self._invalidate

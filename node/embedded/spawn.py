@@ -12,7 +12,7 @@ from typing import IO
 
 from raftstorage.node.datadir.identity import DirectoryError, acquire_lock
 from raftstorage.node.embedded.named_databases import refuse_database_name
-from raftstorage.node.service.validation import SessionLimits
+from raftstorage.node.service.settings import ServiceSettings
 from raftstorage.proto.util.threads import get_unpatched
 
 #: The daemon prints this line when it has finished its imports and is about to wait for the directory lock.
@@ -53,7 +53,7 @@ def is_daemon_starting(path: Path) -> bool:
         return False
 
 
-def spawn_successor(path: Path, limits: SessionLimits) -> bool:
+def spawn_successor(path: Path, limits: ServiceSettings) -> bool:
     """Start a daemon that takes the directory as soon as this process releases it.
 
     Blocks until the daemon is waiting for the lock, which includes Python's startup time. Returns False if the
@@ -66,7 +66,7 @@ def spawn_successor(path: Path, limits: SessionLimits) -> bool:
         return False
 
 
-def spawn_daemon(path: Path, limits: SessionLimits, *, create: bool) -> str:
+def spawn_daemon(path: Path, limits: ServiceSettings, *, create: bool) -> str:
     """Start a daemon for a process that cannot own the directory, unless another process is already starting one.
 
     Blocks until the daemon is serving. Returns an empty string on success, and otherwise an error message.
@@ -83,7 +83,7 @@ def spawn_daemon(path: Path, limits: SessionLimits, *, create: bool) -> str:
         return f"{path} cannot be used: {error.strerror}"
 
 
-def _spawn_and_wait(path: Path, limits: SessionLimits, mode: str) -> str:
+def _spawn_and_wait(path: Path, limits: ServiceSettings, mode: str) -> str:
     try:
         with _spawn(path, limits, mode) as output:
             return output.read().removeprefix(WAITING_LINE).strip()
@@ -91,7 +91,7 @@ def _spawn_and_wait(path: Path, limits: SessionLimits, mode: str) -> str:
         return f"cannot start the daemon that {path} requires: {error}"
 
 
-def _spawn(path: Path, limits: SessionLimits, mode: str) -> IO[str]:
+def _spawn(path: Path, limits: ServiceSettings, mode: str) -> IO[str]:
     """Start the daemon and return its stdout, which it closes once it is serving.
 
     The daemon is not a child of this process, because the application may wait for all of its children.

@@ -11,7 +11,8 @@ from raftstorage.node.replica.database import DatabaseDriver
 from raftstorage.node.service.database_names import Selection, select_database
 from raftstorage.node.service.initial_restore import find_restore_refusal
 from raftstorage.node.service.session import ClientSession
-from raftstorage.node.service.validation import SessionLimits, check_compatible
+from raftstorage.node.service.settings import ServiceSettings
+from raftstorage.node.service.validation import check_compatible
 from raftstorage.node.transactions.errors import failure
 from raftstorage.proto import BLOB_CHUNK_BYTES, LARGE_CHUNK_BYTES, MAX_CARRIED_BYTES
 from raftstorage.proto import storage_pb2 as pb
@@ -76,7 +77,7 @@ def leader_message(driver: DatabaseDriver, level: int, committed: Membership, da
     )
 
 
-def _carried_blob_limit(limits: SessionLimits) -> int:
+def _carried_blob_limit(limits: ServiceSettings) -> int:
     """Return the size of the largest blob that clients should carry in a vote.
 
     The leader's memory for votes is a multiple of the transaction size limit, which excludes blobs. With a low
@@ -90,7 +91,7 @@ def _carried_blob_limit(limits: SessionLimits) -> int:
 def welcome_message(
     driver: DatabaseDriver,
     cluster_id: str,
-    limits: SessionLimits,
+    limits: ServiceSettings,
     protocols: Range,
     leader: pb.Leader,
     share: ReadShare,

@@ -10,7 +10,7 @@ from __future__ import annotations
 from raftstorage.node.engine.databases import Databases
 from raftstorage.node.options import NodeOptions
 from raftstorage.node.rpc.auth import Caller
-from raftstorage.node.service.validation import SessionLimits
+from raftstorage.node.service.settings import ServiceSettings
 from raftstorage.node.transactions.errors import busy
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.initial_restore import REQUEST_ID_PREFIX, derive_request_id
@@ -24,7 +24,7 @@ AWAITS_RESTORE_MESSAGE = (
 )
 
 
-def awaits_restore(databases: Databases, limits: SessionLimits | NodeOptions) -> bool:
+def awaits_restore(databases: Databases, limits: ServiceSettings | NodeOptions) -> bool:
     """Return whether this node refuses all clients other than the initial restore."""
     if not limits.await_restore:
         return False
@@ -34,7 +34,7 @@ def awaits_restore(databases: Databases, limits: SessionLimits | NodeOptions) ->
     return databases.catalog.initial_restore == pb.RESTORE_STARTED
 
 
-def find_restore_refusal(databases: Databases, limits: SessionLimits | NodeOptions) -> str:
+def find_restore_refusal(databases: Databases, limits: ServiceSettings | NodeOptions) -> str:
     """Return why the cluster cannot have the restore that this node awaits, or "" unless that is certain."""
     catalog, source = databases.catalog, limits.restore_source
     if not limits.await_restore or awaits_restore(databases, limits):
@@ -56,7 +56,7 @@ def find_restore_refusal(databases: Databases, limits: SessionLimits | NodeOptio
 
 
 def check_initial_restore(
-    databases: Databases, limits: SessionLimits, caller: Caller, hello: pb.Hello
+    databases: Databases, limits: ServiceSettings, caller: Caller, hello: pb.Hello
 ) -> pb.Failure | None:
     """Return a failure if a client must wait for the initial restore. Clients of all releases retry after it."""
     is_started = databases.catalog.initial_restore == pb.RESTORE_STARTED

@@ -15,7 +15,7 @@ from raftstorage.node.engine.types import OidSequence, PackedError
 from raftstorage.node.replica.admission import Amount, UsageCounter
 from raftstorage.node.rpc.auth import CALLER
 from raftstorage.node.service.database_names import RequestedName
-from raftstorage.node.service.validation import SessionLimits
+from raftstorage.node.service.settings import ServiceSettings
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.admin_pb2 import Client
 from raftstorage.proto.transport.calls import Call
@@ -143,7 +143,7 @@ class ClientSession:
     #: Set for a client in this process. It is called with the tid and oids of each small transaction.
     invalidate_in_process: Callable[[bytes, tuple[bytes, ...]], object] | None = None
 
-    def __init__(self, limits: SessionLimits, all_sessions: Sized = ((),)) -> None:
+    def __init__(self, limits: ServiceSettings, all_sessions: Sized = ((),)) -> None:
         self.caller = CALLER.get()
         self.is_tenant = self.caller.is_scoped
         self.name = ""  # identifies the session to its direct streams; empty before the handshake

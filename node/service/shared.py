@@ -19,7 +19,7 @@ from raftstorage.node.service.initial_restore import awaits_restore
 from raftstorage.node.service.reads.scheduler import MAX_PARKED, ReadBarriers
 from raftstorage.node.service.reads.tier_reader import TierReader
 from raftstorage.node.service.session import TOTAL_QUEUE_BYTES, ClientSession
-from raftstorage.node.service.validation import SessionLimits
+from raftstorage.node.service.settings import ServiceSettings
 from raftstorage.node.service.writes.handlers import MAX_DEFERRED_BYTES
 from raftstorage.node.transactions.joint import JointCommits
 from raftstorage.node.transactions.oids import MAX_WAITING
@@ -105,7 +105,7 @@ class SharedResources:
         self,
         driver: Driver,
         metrics: NodeMetrics,
-        limits: SessionLimits,
+        limits: ServiceSettings,
         bounds: AdmissionLimits,
         tick_seconds: float = TICK_SECONDS,
     ) -> None:
@@ -131,7 +131,7 @@ class SharedResources:
         self.ticker.remove(self.services.pop(number))
         self.budgets.is_shared = len(self.services) > 1
 
-    def _samples(self, driver: Driver, limits: SessionLimits) -> Iterator[DatabaseSample]:
+    def _samples(self, driver: Driver, limits: ServiceSettings) -> Iterator[DatabaseSample]:
         for number, service in list(self.services.items()):  # copy atomically: the event loop may add a database
             sample = service.sample()
             if limits.has_backup_job and (engine := driver.databases.engines.get(number)):
@@ -140,7 +140,7 @@ class SharedResources:
             yield sample
 
     def _watch_queues(
-        self, driver: Driver, metrics: NodeMetrics, limits: SessionLimits, bounds: AdmissionLimits
+        self, driver: Driver, metrics: NodeMetrics, limits: ServiceSettings, bounds: AdmissionLimits
     ) -> None:
         """Export the size and limit of each of the node's queues as metrics.
 

@@ -4,14 +4,13 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
 
 import google_crc32c
 from google.protobuf.message import DecodeError
 from raftstorage.node.engine.commits.validation import has_valid_blob
 from raftstorage.node.engine.packing.pack import MAX_COLLECTED_OIDS
-from raftstorage.node.replica.admission import Amount
 from raftstorage.node.rpc.limits import MAX_REQUEST_BATCH_BYTES
+from raftstorage.node.service.settings import ServiceSettings
 from raftstorage.node.transactions.errors import failure
 from raftstorage.node.transactions.parts import MAX_CHECKS, UndoCheck
 from raftstorage.proto import (
@@ -61,63 +60,6 @@ MAX_BLOB_READ = 1 << 20
 MAX_TIME_MS = 32_503_680_000_000
 
 _HEX_ID = re.compile(r"[0-9a-fA-F]{32}")
-
-
-DEFAULT_CALL_LIMIT = Amount(1024, 16 << 20)
-
-
-@dataclass(frozen=True, slots=True)
-class SessionLimits:
-    """Limits on what clients may send, and on how much may be queued for them.
-
-    Attributes:
-        max_record_bytes: Maximum size of one record.
-        max_transaction_bytes: Maximum size of one transaction.
-        lease_ms: How long a vote keeps its objects locked.
-        queue_items: Maximum number of events in a session's send queue.
-        queue_bytes: Maximum size of a session's send queue.
-        waiting_votes: Maximum number of votes and commits that wait for locks.
-        calls: Maximum requests in flight per session.
-        sessions: Maximum number of sessions.
-        session_part_bytes: Maximum size of one session's parts that have no Vote or Commit yet. 0 means twice
-            `max_transaction_bytes`.
-        part_bytes: The same limit for all sessions together. 0 means four times `max_transaction_bytes`.
-        held_bytes: Maximum memory for all voted, waiting and proposed transactions. 0 means four times
-            `max_transaction_bytes`, but at most MAX_PENDING_BYTES.
-        max_blob_bytes: Maximum size of one blob. 0 means unlimited.
-        slice_objects: Objects of a large transaction that are checked for conflicts per loop iteration. 0 means a
-            default that takes a few milliseconds.
-        blob_store: The location from which offloaded blobs are served, or an empty string.
-        max_reservation_ms: The longest time for which a retry may reserve its objects. 0 disables reservations.
-        follows: The node has --follow, so its unused default database must not accept a first transaction.
-        await_restore: The node has --await-restore.
-        restore_source: The node's --restore-source.
-        without_backup: The node has --without-backup.
-        has_backup_job: The node has --separate-job backup.
-        expires_uploads: Whether the leader removes uploads that have been idle for an hour.
-    """
-
-    max_record_bytes: int = 64 << 20
-    max_transaction_bytes: int = 256 << 20
-    lease_ms: int = 30_000
-    queue_items: int = 100_000
-    queue_bytes: int = 64 << 20
-    waiting_votes: int = 10_000
-    calls: Amount = DEFAULT_CALL_LIMIT
-    sessions: int = 10_000
-    session_part_bytes: int = 0
-    part_bytes: int = 0
-    held_bytes: int = 0
-    max_blob_bytes: int = 0
-    slice_objects: int = 0
-    blob_store: str = ""
-    max_reservation_ms: int = 10_000
-    follows: bool = False
-    await_restore: bool = False
-    restore_source: str = ""
-    without_backup: bool = False
-    has_backup_job: bool = False
-    expires_uploads: bool = True
 
 
 def invalid(message: str, oid: bytes = b"") -> pb.Failure:
@@ -313,13 +255,13 @@ def check_compatible(
     return None
 
 
-def transaction_size_limit(limits: SessionLimits, level: int) -> int:
+def transaction_size_limit(limits: ServiceSettings, level: int) -> int:
     """Return the maximum transaction size in bytes at feature level `level`."""
     limit = limits.max_transaction_bytes
     return limit if level >= INTERLEAVED_LEVEL else min(limit, MAX_UNINTERLEAVED_BYTES)
 
 
-def batch_size_limit(limits: SessionLimits, level: int) -> int:
+def batch_size_limit(limits: ServiceSettings, level: int) -> int:
     """Return the maximum size of a RequestBatch from a caller that may write to every database.
 
     Such a caller may send a whole record in one part or, below PARTS_LEVEL, a whole transaction in one request.
@@ -328,7 +270,7 @@ def batch_size_limit(limits: SessionLimits, level: int) -> int:
     return min(MAX_REQUEST_BATCH_BYTES + payload, MAX_MESSAGE_BYTES)
 
 
-def transaction_too_large(size: str, limit: int, limits: SessionLimits) -> pb.Failure:
+def transaction_too_large(size: str, limit: int, limits: ServiceSettings) -> pb.Failure:
     """Return the failure for a transaction above `limit`. `size` is text, such as "100" or "100 or more"."""
     if limit < limits.max_transaction_bytes:
         reason = f"{limit} are allowed until all members of the cluster are upgraded"
@@ -343,7 +285,7 @@ def record_too_large(oid: bytes, size: str, limit: int) -> pb.Failure:
     return failure(pb.TOO_LARGE, text, oid)
 
 
-def parse_transaction(body: bytes, limits: SessionLimits, level: int) -> pb.Transaction | pb.Failure:
+def parse_transaction(body: bytes, limits: ServiceSettings, level: int) -> pb.Transaction | pb.Failure:
     """Parse and validate the Transaction in `body`, and return it or a failure. `level` is the feature level."""
     if len(body) > (limit := transaction_size_limit(limits, level)):
         return transaction_too_large(str(len(body)), limit, limits)
@@ -402,7 +344,7 @@ def parse_carried_blobs(
     return blobs
 
 
-def parse_part(body: bytes, limits: SessionLimits) -> pb.Transaction | pb.Failure:
+def parse_part(body: bytes, limits: ServiceSettings) -> pb.Transaction | pb.Failure:
     """Parse and validate a Part's `body` independently of the other parts. Returns a Transaction or a failure."""
     if len(body) > MAX_PART_BYTES and not _is_one_record(body):
         return invalid(
@@ -437,7 +379,7 @@ def _is_one_record(body: bytes) -> bool:
     return False
 
 
-def _check_transaction(transaction: pb.Transaction, limits: SessionLimits) -> pb.Failure | None:
+def _check_transaction(transaction: pb.Transaction, limits: ServiceSettings) -> pb.Failure | None:
     transaction.DiscardUnknownFields()  # the log gets the parsed transaction, not the client's bytes
     tid, checks = transaction.tid, transaction.checks
     for name in ("user", "description", "extension"):

@@ -47,8 +47,8 @@ from raftstorage.node.replica.transfer_policy import ZoneSettings
 from raftstorage.node.service.admin.applied_history import describe_applied_history
 from raftstorage.node.service.handshake import ReadShare
 from raftstorage.node.service.router import StorageRouter
+from raftstorage.node.service.settings import ServiceSettings
 from raftstorage.node.service.storage import StorageService
-from raftstorage.node.service.validation import SessionLimits
 from raftstorage.node.snapshots.install import InstallError, remove_stale_databases
 from raftstorage.node.wal import Wal, WalError
 from raftstorage.proto import INTERLEAVED_LEVEL, SUBSCRIPTIONS_LEVEL
@@ -70,7 +70,7 @@ from tests.simulation.world import Exit, SimLoop, Violation, World
 
 Done = TypeVar("Done")
 
-LIMITS = SessionLimits(lease_ms=1000, slice_objects=1)
+LIMITS = ServiceSettings(lease_ms=1000, slice_objects=1)
 DISK_SECONDS = (0.0002, 0.002)  # range of the time for a write and its sync
 EPOCH = 1_700_000_000.0  # wall-clock time at the start of a run
 KILLED = 137

@@ -32,7 +32,7 @@ from raftstorage.node.embedded.service import LocalService
 from raftstorage.node.embedded.spawn import WAITING_LINE
 from raftstorage.node.replica.driver import Driver
 from raftstorage.node.service.responses import Handler, Responder
-from raftstorage.node.service.validation import SessionLimits
+from raftstorage.node.service.settings import ServiceSettings
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tids import Z64
 
@@ -179,7 +179,7 @@ class SimEmbeddedNode:
         self,
         path: Path,
         on_failure: Callable[[BaseException], None],
-        limits: SessionLimits,
+        limits: ServiceSettings,
         *,
         exclusive: bool = False,
         lock_timeout: float = 0.0,
@@ -305,17 +305,17 @@ class Sharing:
             if self.directory.spawn_lock_holder is process:
                 self.directory.spawn_lock_holder = None
 
-    async def _spawn_successor(self, path: Path, limits: SessionLimits) -> bool:
+    async def _spawn_successor(self, path: Path, limits: ServiceSettings) -> bool:
         return await self._start_server(path, "next", limits) == WAITING_LINE
 
-    async def _spawn_daemon(self, path: Path, limits: SessionLimits, *, create: bool) -> str:
+    async def _spawn_daemon(self, path: Path, limits: ServiceSettings, *, create: bool) -> str:
         with self._spawn_lock(path) as free:
             if not free:
                 return ""
             response = await self._start_server(path, "found", limits)
             return "" if response is None else response.removeprefix(WAITING_LINE)
 
-    async def _start_server(self, path: Path, how: str, limits: SessionLimits) -> str | None:
+    async def _start_server(self, path: Path, how: str, limits: ServiceSettings) -> str | None:
         """Start a daemon, and return its first output for mode "next", or else all of its output."""
         self._number += 1
         name = f"s{self._number}"

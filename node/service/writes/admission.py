@@ -27,7 +27,7 @@ from raftstorage.node.replica.budgets import Budgets
 from raftstorage.node.replica.database import DatabaseDriver
 from raftstorage.node.service.responses import REQUEST_OVERHEAD_BYTES, Responder
 from raftstorage.node.service.session import ClientSession
-from raftstorage.node.service.validation import SessionLimits
+from raftstorage.node.service.settings import ServiceSettings
 from raftstorage.node.transactions.coordinator import Coordinator
 from raftstorage.node.transactions.errors import busy, failure
 from raftstorage.node.transactions.uploads import MAX_PER_SESSION, UploadScheduler
@@ -45,7 +45,7 @@ class AdmissionControl:
         self,
         driver: DatabaseDriver,
         coordinator: Coordinator,
-        limits: SessionLimits,
+        limits: ServiceSettings,
         bounds: AdmissionLimits,
         disk_state: Callable[[], SpaceLevel],
         metrics: NodeMetrics,

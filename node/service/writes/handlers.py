@@ -21,10 +21,10 @@ from raftstorage.node.replica.budgets import Budget, Budgets, Share
 from raftstorage.node.replica.database import DatabaseDriver
 from raftstorage.node.service.responses import Responder, deny_request, restore_tid_of
 from raftstorage.node.service.session import ClientSession, now
+from raftstorage.node.service.settings import ServiceSettings
 from raftstorage.node.service.tier import TierHandlers
 from raftstorage.node.service.validation import (
     MAX_PENDING_BYTES,
-    SessionLimits,
     check_level,
     parse_carried_blobs,
     parse_part,
@@ -66,7 +66,7 @@ MAX_DEFERRED_BYTES = 64 << 20
 SLICE_SECONDS = 0.005
 
 
-def coordinator_limits(limits: SessionLimits) -> pending.CoordinatorLimits:
+def coordinator_limits(limits: ServiceSettings) -> pending.CoordinatorLimits:
     return pending.CoordinatorLimits(
         max_waiting=limits.waiting_votes,
         max_pending_bytes=limits.held_bytes or min(4 * limits.max_transaction_bytes, MAX_PENDING_BYTES),
@@ -93,7 +93,7 @@ class WriteHandlers:
     def __init__(
         self,
         coordinator: Coordinator,
-        limits: SessionLimits,
+        limits: ServiceSettings,
         guard: Callable[[], AbstractContextManager[None]],
         driver: DatabaseDriver,
         admission: AdmissionControl,

@@ -18,8 +18,8 @@ from raftstorage.node.raft.membership import Membership
 from raftstorage.node.raft.types import Role, RoleChange
 from raftstorage.node.replica.admission import AdmissionLimits, PendingIO
 from raftstorage.node.rpc.server import Server
+from raftstorage.node.service.settings import ServiceSettings
 from raftstorage.node.service.storage import StorageService
-from raftstorage.node.service.validation import SessionLimits
 from raftstorage.proto import PARTS_LEVEL, PROTOCOL_VERSION, storage_pb2_grpc
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.transport.channels import open_channel
@@ -199,7 +199,7 @@ class Client:
 
 
 class World:
-    def __init__(self, limits: SessionLimits, bounds: AdmissionLimits | None, **options: Any) -> None:
+    def __init__(self, limits: ServiceSettings, bounds: AdmissionLimits | None, **options: Any) -> None:
         self.driver = MockDriver(options.pop("engine", None))
         self.metrics = NodeMetrics()
         self.space_level = SpaceLevel.AMPLE
@@ -223,10 +223,10 @@ class World:
 
 @asynccontextmanager
 async def world(
-    limits: SessionLimits | None = None, bounds: AdmissionLimits | None = None, **options: Any
+    limits: ServiceSettings | None = None, bounds: AdmissionLimits | None = None, **options: Any
 ) -> AsyncIterator[World]:
     """Start a service. `options` are passed to StorageService; `engine` reuses the state of an earlier service."""
-    env = World(limits or SessionLimits(), bounds, **options)
+    env = World(limits or ServiceSettings(), bounds, **options)
     server = Server()
     storage_pb2_grpc.add_StorageServicer_to_server(env.service, server)  # type: ignore[no-untyped-call]
     port = server.listen("127.0.0.1:0")

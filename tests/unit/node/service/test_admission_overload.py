@@ -16,7 +16,7 @@ from raftstorage.node.replica.admission import MAX_RETRY_MS, MIN_RETRY_MS, Admis
 from raftstorage.node.service import storage
 from raftstorage.node.service.reads import scheduler as reads
 from raftstorage.node.service.session import ClientSession
-from raftstorage.node.service.validation import SessionLimits
+from raftstorage.node.service.settings import ServiceSettings
 from raftstorage.node.transactions import oids as node_oids
 from raftstorage.proto import storage_pb2 as pb
 
@@ -67,7 +67,7 @@ async def draining(
 @run
 async def test_ten_times_more_writes_than_the_log_drains() -> None:
     """Ten sessions each send 100 writes of 2 KiB, and retry after the given delays until all have succeeded."""
-    limits = SessionLimits(calls=Amount(40, 1 << 20))
+    limits = ServiceSettings(calls=Amount(40, 1 << 20))
     offered = asyncio.Event()  # start draining only after the overload has built up, however slow this machine is
     async with world(limits, SMALL) as env, draining(env, 20, 0.01, offered) as peaks:
         clients = [await hello(env) for _ in range(10)]
@@ -115,7 +115,7 @@ async def test_ten_times_more_writes_than_the_log_drains() -> None:
 
 @run
 async def test_bytes_are_bounded_as_well() -> None:
-    async with world(SessionLimits(), SMALL) as env, draining(env, 1, 0.005) as peaks:
+    async with world(ServiceSettings(), SMALL) as env, draining(env, 1, 0.005) as peaks:
         client = await hello(env)
         request_ids = {await client.send(commit=commit(n, b"x" * (200 << 10))) for n in range(1, 41)}
         responses = [await client.answer(number) for number in sorted(request_ids)]
@@ -127,7 +127,7 @@ async def test_bytes_are_bounded_as_well() -> None:
 @mock.patch.object(admission, "MIN_LIMIT_DIVISOR", 1)  # a stalled host must not pass for a slow disk
 async def test_a_client_with_a_thousand_writes_does_not_starve_one_with_one() -> None:
     """Commits are counted at the node, because the backlog also drains while a busy host delays a client."""
-    async with world(SessionLimits(), SMALL) as env, draining(env, 10, 0.002):
+    async with world(ServiceSettings(), SMALL) as env, draining(env, 10, 0.002):
         applied_at_arrival: dict[bytes, int] = {}  # by transaction id
         handle = env.service._handle
 
@@ -175,7 +175,7 @@ async def test_a_client_with_a_thousand_writes_does_not_starve_one_with_one() ->
 
 @run
 async def test_a_session_that_does_not_write_does_not_count() -> None:
-    async with world(SessionLimits(), SMALL) as env:
+    async with world(ServiceSettings(), SMALL) as env:
         env.driver.held = True
         readers = [await hello(env) for _ in range(5)]
         for reader in readers:
@@ -193,7 +193,7 @@ async def test_a_session_that_does_not_write_does_not_count() -> None:
 
 @run
 async def test_a_session_with_too_many_requests_in_flight_is_paused() -> None:
-    async with world(SessionLimits(calls=Amount(8, 1 << 20))) as env:
+    async with world(ServiceSettings(calls=Amount(8, 1 << 20))) as env:
         env.driver.held = True
         client, other = await hello(env), await hello(env)
         request_ids = [await client.send(commit=commit(n)) for n in range(1, 21)]
@@ -215,7 +215,7 @@ async def test_a_session_with_too_many_requests_in_flight_is_paused() -> None:
 @run
 async def test_a_session_blocked_by_its_own_vote_can_still_finish_it() -> None:
     """If the node stopped reading the session because all its requests wait, only the lease would unblock it."""
-    async with world(SessionLimits(calls=Amount(8, 1 << 20))) as env:
+    async with world(ServiceSettings(calls=Amount(8, 1 << 20))) as env:
         client = await hello(env)
         await client.ask(vote=vote(1, 7))
         request_ids = [await client.send(vote=vote(n, 7)) for n in range(2, 22)]
@@ -363,7 +363,7 @@ async def test_writes_for_a_leader_that_is_not_ready_are_bounded_by_bytes() -> N
 
 @run
 async def test_the_number_of_sessions_is_limited() -> None:
-    async with world(SessionLimits(sessions=2)) as env:
+    async with world(ServiceSettings(sessions=2)) as env:
         for _ in range(2):
             client = await hello(env)
         assert await env.connect().code() is grpc.StatusCode.RESOURCE_EXHAUSTED

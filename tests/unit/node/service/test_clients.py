@@ -8,7 +8,7 @@ import logging
 import grpc
 import pytest
 from raftstorage.node.rpc.auth import Caller
-from raftstorage.node.service.validation import SessionLimits
+from raftstorage.node.service.settings import ServiceSettings
 from raftstorage.proto import storage_pb2 as pb
 
 from tests.unit.node.service.harness import Client, oid, stopped_clock, world
@@ -31,7 +31,7 @@ def vote(transaction_id: bytes, *oids: int) -> pb.Vote:
 
 def test_an_expired_lease_is_logged_with_its_client(caplog: pytest.LogCaptureFixture) -> None:
     async def work() -> None:
-        async with world(SessionLimits(lease_ms=200)) as env:
+        async with world(ServiceSettings(lease_ms=200)) as env:
             hung, other = env.connect(), env.connect()
             await hung.hello(**ME)
             await other.hello()

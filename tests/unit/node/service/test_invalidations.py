@@ -9,7 +9,7 @@ import pytest
 from raftstorage.node.service import invalidations
 from raftstorage.node.service.invalidations import IDLE_AFTER_MESSAGES, InvalidationLog
 from raftstorage.node.service.session import ClientSession
-from raftstorage.node.service.validation import SessionLimits
+from raftstorage.node.service.settings import ServiceSettings
 from raftstorage.proto import storage_pb2 as pb
 
 from tests.unit.node.service.harness import oid, run, world
@@ -26,7 +26,7 @@ def no_timer() -> Iterator[None]:
 
 
 def subscribe(log: InvalidationLog, *, can_catch_up: bool = True) -> ClientSession:
-    session = ClientSession(SessionLimits())
+    session = ClientSession(ServiceSettings())
     session.can_catch_up = can_catch_up
     log.subscribe(session)
     return session

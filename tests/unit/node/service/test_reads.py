@@ -9,7 +9,7 @@ import pytest
 from raftstorage.node.service.reads import handlers as read_handlers
 from raftstorage.node.service.reads import scheduler as reads
 from raftstorage.node.service.session import ClientSession
-from raftstorage.node.service.validation import SessionLimits
+from raftstorage.node.service.settings import ServiceSettings
 from raftstorage.proto import storage_pb2 as pb
 
 from tests.unit.node.replica.driver_cluster import until
@@ -56,7 +56,7 @@ async def test_parked_reads_are_served_over_many_loop_iterations() -> None:
 async def test_a_client_that_keeps_reading_gets_all_responses() -> None:
     """This holds whatever their total size, just as for reads that do not have to wait."""
     size = 100 << 10
-    limits = SessionLimits(queue_bytes=10 * size)
+    limits = ServiceSettings(queue_bytes=10 * size)
     async with world(limits) as env:
         client = await hello(env)
         first = await client.commit(1, 5, data=bytes(size))

@@ -11,7 +11,7 @@ from raftstorage.client.cluster.streams.session import Stream
 from raftstorage.node.rpc import server
 from raftstorage.node.service import invalidations
 from raftstorage.node.service.session import ClientSession
-from raftstorage.node.service.validation import SessionLimits
+from raftstorage.node.service.settings import ServiceSettings
 from raftstorage.proto import storage_pb2 as pb
 
 from tests.unit.node.service.harness import Client, World, run, world
@@ -38,7 +38,7 @@ async def stall(session: ClientSession) -> None:
 
 @run
 async def test_a_slow_client_is_dropped_without_waiting() -> None:
-    limits = SessionLimits(queue_items=100)
+    limits = ServiceSettings(queue_items=100)
     async with world(limits) as env:
         lazy, session = await connect(env)
         writer, _ = await connect(env)
@@ -56,7 +56,7 @@ async def test_a_slow_client_is_dropped_without_waiting() -> None:
 
 @run
 async def test_a_client_that_does_not_read_does_not_delay_shutdown() -> None:
-    async with world(SessionLimits(sessions=2)) as env:
+    async with world(ServiceSettings(sessions=2)) as env:
         _lazy, session = await connect(env)
         await stall(session)
         session.end(grpc.StatusCode.RESOURCE_EXHAUSTED, "too slow")
@@ -77,7 +77,7 @@ async def test_a_dropped_client_resumes_without_a_gap() -> None:
         await reads.wait()
         return await stream.read()
 
-    async with world(SessionLimits(queue_items=20)) as env, listening(env, read) as feed:
+    async with world(ServiceSettings(queue_items=20)) as env, listening(env, read) as feed:
         (session,) = env.service._sessions
         writer, _ = await connect(env)
         tids = [(await writer.commit(n, n)).committed.tid for n in range(1, 6)]

@@ -8,7 +8,7 @@ import grpc
 import grpc.aio
 from raftstorage.node.raft.types import Role
 from raftstorage.node.replica.driver import LeadershipLost
-from raftstorage.node.service.validation import SessionLimits
+from raftstorage.node.service.settings import ServiceSettings
 from raftstorage.proto import storage_pb2 as pb
 
 from tests.unit.node.service.harness import CLUSTER, ROOT, oid, run, stopped_clock, world
@@ -169,7 +169,7 @@ async def test_a_vote_ends_with_its_session() -> None:
 
 @run
 async def test_invalid_requests_are_rejected_and_the_session_continues() -> None:
-    async with world(SessionLimits(max_record_bytes=10, max_transaction_bytes=200)) as env:
+    async with world(ServiceSettings(max_record_bytes=10, max_transaction_bytes=200)) as env:
         client = env.connect()
         await client.hello()
         too_large = (await client.commit(1, 7, data=b"x" * 11)).failure
@@ -203,7 +203,7 @@ async def test_a_failing_handler_does_not_end_the_session() -> None:
 
 @run
 async def test_a_client_that_does_not_read_loses_its_session() -> None:
-    async with world(SessionLimits(queue_items=100)) as env:
+    async with world(ServiceSettings(queue_items=100)) as env:
         lazy, writer = env.connect(), env.connect()
         await lazy.hello()
         await writer.hello()

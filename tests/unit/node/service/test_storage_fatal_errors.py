@@ -9,7 +9,7 @@ import grpc
 import grpc.aio
 import pytest
 from raftstorage.node.engine.types import EngineError
-from raftstorage.node.service.validation import SessionLimits
+from raftstorage.node.service.settings import ServiceSettings
 from raftstorage.proto import PROTOCOL_VERSION
 from raftstorage.proto import storage_pb2 as pb
 
@@ -67,7 +67,7 @@ async def test_unreadable_invalidations_are_fatal() -> None:
 def test_corruption_found_when_a_waiting_vote_is_retried_is_fatal(disconnects: bool) -> None:
     @run
     async def test() -> None:
-        async with world(SessionLimits(lease_ms=30_000 if disconnects else 300)) as env:
+        async with world(ServiceSettings(lease_ms=30_000 if disconnects else 300)) as env:
             body = pb.Transaction(records=[pb.NewRecord(oid=oid(1), base_serial=ROOT)]).SerializeToString()
             holder, waiter = env.connect(), env.connect()
             await holder.hello()

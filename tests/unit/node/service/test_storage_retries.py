@@ -8,7 +8,7 @@ import pytest
 from raftstorage.node.datadir.disk_space import SpaceLevel
 from raftstorage.node.raft.types import Role
 from raftstorage.node.replica.admission import AdmissionLimits, Amount
-from raftstorage.node.service.validation import SessionLimits
+from raftstorage.node.service.settings import ServiceSettings
 from raftstorage.proto import storage_pb2 as pb
 
 from tests.support.engines import MemoryEngine
@@ -47,7 +47,7 @@ def test_a_committed_transaction_is_looked_up_first(trouble: str, read_only: boo
             await client.hello()
             for transaction_id in (WHOLE, IN_PARTS):
                 tids[transaction_id] = (await ask(client, transaction_id)).committed.tid
-        limits = SessionLimits(max_record_bytes=300, max_transaction_bytes=500)
+        limits = ServiceSettings(max_record_bytes=300, max_transaction_bytes=500)
         async with world(limits, AdmissionLimits(Amount(0, 0), Amount(0, 0)), engine=engine) as env:
             env.space_level = SpaceLevel.CRITICAL if trouble == "no room" else SpaceLevel.AMPLE
             client = env.connect()

@@ -7,7 +7,8 @@ from typing import Any
 import pytest
 from persistent.timestamp import TimeStamp
 from raftstorage.client.routing.payload import LargeBody, Record, make_body
-from raftstorage.node.service.validation import MAX_OBJECTS, SessionLimits, parse_part, parse_transaction
+from raftstorage.node.service.settings import ServiceSettings
+from raftstorage.node.service.validation import MAX_OBJECTS, parse_part, parse_transaction
 from raftstorage.proto import HISTORY_LEVEL, MAX_PART_BYTES, PARTS_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tids import MAX_CLIENT_TID, next_tid
@@ -15,7 +16,7 @@ from raftstorage.proto.tids import MAX_CLIENT_TID, next_tid
 from tests.support.engine_commands import entry
 from tests.support.engines import MemoryEngine
 
-LIMITS = SessionLimits(max_record_bytes=100, max_transaction_bytes=200_000)
+LIMITS = ServiceSettings(max_record_bytes=100, max_transaction_bytes=200_000)
 OID = b"\0" * 7 + b"\1"
 LAST_OID = b"\x7f" + b"\xff" * 7
 
@@ -106,7 +107,7 @@ def body_of(count: int, size: int = 0) -> bytes:
 
 def test_transactions_that_are_slow_to_check_must_be_sent_in_parts() -> None:
     """A node does nothing else while it validates a request or applies an entry."""
-    limits = SessionLimits()
+    limits = ServiceSettings()
     for body in (body_of(1, MAX_PART_BYTES), body_of(300, 1000), body_of(MAX_OBJECTS + 1)):
         result = parse_transaction(body, limits, PARTS_LEVEL)
         assert isinstance(result, pb.Failure) and result.reason == pb.TOO_LARGE
@@ -117,7 +118,7 @@ def test_transactions_that_are_slow_to_check_must_be_sent_in_parts() -> None:
 
 
 def test_an_oversized_part_is_not_parsed() -> None:
-    limits = SessionLimits()
+    limits = ServiceSettings()
     for size in (MAX_PART_BYTES, 1 << 21, 1 << 23):
         single = body_of(1, size)
         assert isinstance(parse_part(single, limits), pb.Transaction)
@@ -136,7 +137,7 @@ def test_clients_use_parts_whenever_the_node_requires_them() -> None:
         body = make_body(pb.Transaction(), records, {}, True)
         if isinstance(body, LargeBody):
             assert count != 1000
-            assert all(isinstance(parse_part(part, SessionLimits()), pb.Transaction) for part in body.parts)
+            assert all(isinstance(parse_part(part, ServiceSettings()), pb.Transaction) for part in body.parts)
         else:
-            assert isinstance(parse_transaction(body, SessionLimits(), PARTS_LEVEL), pb.Transaction)
+            assert isinstance(parse_transaction(body, ServiceSettings(), PARTS_LEVEL), pb.Transaction)
             assert count == 1000

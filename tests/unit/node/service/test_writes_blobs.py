@@ -17,7 +17,7 @@ from raftstorage.node.engine.types import ApplyResult
 from raftstorage.node.raft.membership import Membership
 from raftstorage.node.raft.types import Entry, EntryKind, Role
 from raftstorage.node.service.session import ClientSession, splice_blob_piece
-from raftstorage.node.service.validation import SessionLimits
+from raftstorage.node.service.settings import ServiceSettings
 from raftstorage.node.transactions.uploads import (
     IDLE_TIMEOUT_MS,
     MAX_PER_SESSION,
@@ -169,7 +169,7 @@ async def test_a_transaction_with_an_incomplete_blob_is_rejected() -> None:
 
 @run
 async def test_malformed_chunks_are_rejected_and_change_nothing() -> None:
-    async with world(SessionLimits(max_blob_bytes=10), **NEW) as env:
+    async with world(ServiceSettings(max_blob_bytes=10), **NEW) as env:
         client = env.connect()
         await client.hello()
         damaged = chunk(0, b"abc")
@@ -399,7 +399,7 @@ def test_other_responses_overtake_blob_pieces() -> None:
     read: list[int] = []
 
     async def story() -> None:
-        session = ClientSession(SessionLimits())
+        session = ClientSession(ServiceSettings())
 
         def piece(number: int) -> None:
             read.append(number)

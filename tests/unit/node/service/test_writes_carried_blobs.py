@@ -11,8 +11,8 @@ import pytest
 from raftstorage.node.datadir.disk_space import SpaceLevel
 from raftstorage.node.raft.types import Role
 from raftstorage.node.replica.admission import AdmissionLimits, Amount
+from raftstorage.node.service.settings import ServiceSettings
 from raftstorage.node.service.tier import TierHandlers
-from raftstorage.node.service.validation import SessionLimits
 from raftstorage.node.transactions.errors import failure
 from raftstorage.proto import BLOB_CHUNK_BYTES, HISTORY_LEVEL, MAX_CARRIED_BLOBS, MAX_CARRIED_BYTES, PARTS_LEVEL
 from raftstorage.proto import storage_pb2 as pb
@@ -101,7 +101,7 @@ def test_a_carried_blob_is_refused_whenever_its_upload_is(path, state, reason, m
         limit = 1000 - (state == "above the size limit")
         async with leader(
             PARTS_LEVEL if state == "old members" else HISTORY_LEVEL,
-            limits=SessionLimits(max_blob_bytes=limit),
+            limits=ServiceSettings(max_blob_bytes=limit),
             bounds=AdmissionLimits(new=Amount(100, 10_000)),
         ) as (env, client, log):
             assert env.welcome.max_carried_blob_bytes == limit
@@ -179,7 +179,7 @@ def test_the_blobs_of_votes_count_as_memory_until_the_votes_end(bound):
     async def check():
         options = {
             "held votes": {"bounds": AdmissionLimits(held=Amount(1000, 1_000_000))},
-            "pending memory": {"limits": SessionLimits(held_bytes=1_000_000)},
+            "pending memory": {"limits": ServiceSettings(held_bytes=1_000_000)},
         }
         async with leader(**options[bound]) as (_, client, log):
             votes = [carrying(bytes(200_000), first_oid=number) for number in range(1, 8)]
@@ -214,7 +214,7 @@ def test_a_retry_reuses_the_uploads_of_a_commit_that_had_a_conflict():
 
 def test_no_restored_transaction_overtakes_one_whose_blob_was_refused():
     async def check():
-        async with leader(limits=SessionLimits(max_blob_bytes=3)) as (env, client, _):
+        async with leader(limits=ServiceSettings(max_blob_bytes=3)) as (env, client, _):
             blobs = {1: b"one", 2: b"too large", 3: b"two"}
             requests = [{"commit": carrying(data, first_oid=n, tid=oid(n))} for n, data in blobs.items()]
             events = [await client.answer(each) for each in await client.send_all(requests)]

@@ -15,7 +15,7 @@ from raftstorage.node.datadir.disk_space import SpaceLevel
 from raftstorage.node.engine.commits import apply
 from raftstorage.node.raft.types import Role
 from raftstorage.node.service import validation
-from raftstorage.node.service.validation import SessionLimits
+from raftstorage.node.service.settings import ServiceSettings
 from raftstorage.node.transactions import conflict_check, fragment_writer
 from raftstorage.proto import INTERLEAVED_LEVEL, MAX_PART_BYTES, PARTS_LEVEL
 from raftstorage.proto import storage_pb2 as pb
@@ -78,7 +78,7 @@ async def test_parts_and_a_commit_and_a_retry() -> None:
 
 @run
 async def test_inconsistent_parts_and_their_vote_are_rejected() -> None:
-    async with world(SessionLimits(max_record_bytes=100, max_transaction_bytes=400)) as env:
+    async with world(ServiceSettings(max_record_bytes=100, max_transaction_bytes=400)) as env:
         client = env.connect()
         await client.hello()
         for bodies, reason in (
@@ -105,7 +105,7 @@ async def test_inconsistent_parts_and_their_vote_are_rejected() -> None:
 
 @run
 async def test_the_total_size_of_parts_and_final_request_is_limited() -> None:
-    async with world(SessionLimits(max_transaction_bytes=100)) as env:
+    async with world(ServiceSettings(max_transaction_bytes=100)) as env:
         client = env.connect()
         await client.hello()
         bodies, _rest = split_transaction(change(1, 2, 3), [3])
@@ -117,7 +117,7 @@ async def test_the_total_size_of_parts_and_final_request_is_limited() -> None:
 
 @run
 async def test_too_many_bytes_in_parts_get_busy_with_a_retry_delay() -> None:
-    async with world(SessionLimits(session_part_bytes=200)) as env:
+    async with world(ServiceSettings(session_part_bytes=200)) as env:
         client = env.connect()
         await client.hello()
         await client.send_parts(A, split_transaction(change(1, data=b"x" * 150), [1])[0])
@@ -130,7 +130,7 @@ async def test_too_many_bytes_in_parts_get_busy_with_a_retry_delay() -> None:
 
 @run
 async def test_votes_are_bounded_in_bytes() -> None:
-    async with world(SessionLimits(held_bytes=1200)) as env:
+    async with world(ServiceSettings(held_bytes=1200)) as env:
         client = env.connect()
         await client.hello()
         await ask(client, "vote", A, change(*range(1, 15)))
@@ -142,7 +142,7 @@ async def test_votes_are_bounded_in_bytes() -> None:
 
 @run
 async def test_parts_are_dropped_on_disconnect_timeout_and_leadership_loss() -> None:
-    async with world(SessionLimits(lease_ms=200)) as env:
+    async with world(ServiceSettings(lease_ms=200)) as env:
         assembler = env.service._writes._assembler
         client, watcher = env.connect(), env.connect()
         await client.hello()

@@ -9,7 +9,8 @@ from unittest import mock
 
 import pytest
 from raftstorage.node.replica.budgets import Budget
-from raftstorage.node.service.validation import SessionLimits, parse_part
+from raftstorage.node.service.settings import ServiceSettings
+from raftstorage.node.service.validation import parse_part
 from raftstorage.node.transactions import parts as parts_module
 from raftstorage.node.transactions.parts import (
     MAX_ASSEMBLIES_PER_SESSION,
@@ -50,7 +51,7 @@ class ValidatingAssembler(PartAssembler):
 
     def put(self, transaction_id: bytes, number: int, body: bytes, owner: object = ME, now: float = 0.0) -> int:
         """Add a part, and return the failure reason, or 0 if it was accepted."""
-        parse = partial(parse_part, limits=SessionLimits(max_record_bytes=1000))
+        parse = partial(parse_part, limits=ServiceSettings(max_record_bytes=1000))
         refused = self.add(owner, transaction_id, number, body, parse, now)
         assert refused is None or refused.message
         return 0 if refused is None else refused.reason
@@ -148,7 +149,7 @@ def test_invalid_parts_are_rejected_and_dropped(
 
 
 def test_only_a_single_record_may_be_larger_than_a_part() -> None:
-    limits = SessionLimits()
+    limits = ServiceSettings()
     half = b"x" * (MAX_PART_BYTES // 2)
     assert isinstance(parse_part(part(1, data=half * 3), limits), pb.Transaction)
     for body in (part(1, 2, data=half), part(*range(MAX_PART_OBJECTS + 1), data=b"")):
