@@ -8,6 +8,7 @@ import sys
 from pathlib import Path
 
 import pytest
+from raftstorage.proto import SOFTWARE_VERSION
 
 from docs.generate import COMMAND, PAGES, REFERENCE_DIRECTORY, find_stale_pages, python_api
 from docs.generate.markdown import format_docstring
@@ -94,6 +95,12 @@ def test_site_numbers_steps_as_the_sources_do(site: Path) -> None:
 def test_site_builds_without_warnings_or_external_assets(site: Path) -> None:
     assert "CommitOutcomeUnknown" in (site / "search" / "search_index.json").read_text("utf-8")
     assert not re.findall(r'<(?:link|script|img)[^>]+"(?:https?:)?//', (site / "index.html").read_text("utf-8"))
+
+
+@pytest.mark.parametrize("page", ["index.html", "operations/upgrading/index.html"])
+def test_site_shows_the_version_in_its_header(site: Path, page: str) -> None:
+    (header,) = re.findall(r"<header.*?</header>", (site / page).read_text("utf-8"), re.DOTALL)
+    assert f"RaftStorage {SOFTWARE_VERSION}" in re.sub(r"<[^>]*>", "", header)
 
 
 def test_site_leads_to_the_repairs_in_the_changelog(site: Path) -> None:
