@@ -35,6 +35,7 @@ def long_timeouts(monkeypatch: pytest.MonkeyPatch) -> None:
     """Keep a slow fake node from failing a connection attempt or a barrier."""
     monkeypatch.setattr(ReplicaTable, "hedge_delay", lambda *_: LONG_SECONDS)
     monkeypatch.setattr(direct, "BARRIER_TIMEOUT_SECONDS", LONG_SECONDS)
+    monkeypatch.setattr(direct, "MIN_CONTENDED_SEND_SECONDS", LONG_SECONDS)
 
 
 def shorten_barriers(monkeypatch: pytest.MonkeyPatch, node_id: int) -> None:
