@@ -22,6 +22,8 @@ from raftstorage.ops.local import LocalCluster, free_ports
 
 from tests.bench import delay_proxy
 
+CALIBRATION_SAMPLES = 5
+
 
 def _free_address() -> str:
     return f"127.0.0.1:{free_ports(1)[0]}"
@@ -63,7 +65,8 @@ def measure_round_trip(delay: float) -> float:
 
 def calibrate(round_trip: float) -> float:
     """Return the `delay` that results in a round-trip time of `round_trip` seconds."""
-    overhead = measure_round_trip(round_trip / 2) - round_trip
+    # Other work only adds to a sample, and would make the delay too short.
+    overhead = min(measure_round_trip(round_trip / 2) for _ in range(CALIBRATION_SAMPLES)) - round_trip
     return max(1e-6, (round_trip - overhead) / 2)  # a delay of 0 would omit some proxies
 
 
