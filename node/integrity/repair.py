@@ -72,7 +72,9 @@ class Repairer:
         try:
             active = await self._worker.run(partial(current_database, self._installer.directory, self._files))
             spare = self._choose_spare_name(active)
-            wanted = Requirements(min_index, reserve_bytes=self._disk.gauge.reserve, spare_name=spare.name)
+            wanted = Requirements(
+                min_index, reserve_bytes=self._disk.gauge.reserve, spare_name=spare.name, waits_once=True
+            )
             fetched = await self._guard.fetch_intact(
                 peer, wanted, is_thorough=True, is_in_way=lambda: self._installer.is_snapshot_needed
             )

@@ -82,6 +82,8 @@ class Requirements(NamedTuple):
         rejected_id: A snapshot that has already failed its check.
         reserve_bytes: The disk space that must remain free, in addition to `FetchOptions.reserve_bytes`.
         spare_name: The directory for a snapshot at the same entry as the installed one, or "" to refuse it.
+        waits_once: Whether the fetch fails at the first timeout of the manifest, so that another source is tried.
+            A source that is only slow continues to compute its checksums, and reuses them for the next fetch.
     """
 
     min_index: int = 0
@@ -89,6 +91,7 @@ class Requirements(NamedTuple):
     rejected_id: str = ""
     reserve_bytes: int = 0
     spare_name: str = ""
+    waits_once: bool = False
 
 
 class SnapshotFetcher:
@@ -220,7 +223,7 @@ class SnapshotFetcher:
 
     async def _receive(self, stream: _Stream, incoming: StagingArea) -> bool:
         """Write the data of one stream. Returns False if the source has a new snapshot that must be requested."""
-        chunk = await _next_chunk(stream, self._options.manifest_seconds)
+        chunk = await _next_chunk(stream, self._options.manifest_seconds, is_final=self._wanted.waits_once)
         if chunk is None or chunk.WhichOneof("kind") != "manifest":
             raise BadChunk("the stream does not begin with a manifest")
         manifest = chunk.manifest
@@ -293,7 +296,7 @@ class SnapshotFetcher:
         return FetchedSnapshot(target, manifest.index, manifest.term, manifest.membership, manifest.snapshot_id)
 
 
-async def _next_chunk(stream: _Stream, seconds: float) -> pb.SnapshotChunk | None:
+async def _next_chunk(stream: _Stream, seconds: float, *, is_final: bool = False) -> pb.SnapshotChunk | None:
     """Return the next chunk, or None at the end of the stream. Raises SourceFailed on a timeout."""
     try:
         while True:
@@ -302,4 +305,4 @@ async def _next_chunk(stream: _Stream, seconds: float) -> pb.SnapshotChunk | Non
             if chunk is None or chunk.WhichOneof("kind") is not None:
                 return chunk
     except TimeoutError as error:
-        raise SourceFailed(f"the source sent nothing for {seconds:g} s") from error
+        raise SourceFailed(f"the source sent nothing for {seconds:g} s", final=is_final) from error

@@ -3,6 +3,7 @@
 import asyncio
 import errno
 from contextlib import contextmanager
+from unittest.mock import Mock
 
 import pytest
 from raftstorage.node.datadir.integrity_record import read_record
@@ -141,3 +142,12 @@ def test_a_stalled_repair_gives_way_to_a_raft_snapshot(production_timeouts, monk
         site.isolate(site.third)
         site.commit_in_turn(1)
         site.cluster.run_until(lambda: node.is_healthy)
+
+
+def test_a_repair_tries_the_next_peer_after_one_timeout(monkeypatch):
+    with simulate() as (site, node):
+        hanging = Mock(side_effect=lambda *_: asyncio.Event().wait())
+        monkeypatch.setattr(site.third, "serve_snapshot", hanging)
+        site.mark(node)
+        site.cluster.run_until(lambda: node.is_healthy)
+        assert hanging.call_count == 1
