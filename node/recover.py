@@ -17,6 +17,7 @@ from typing import Annotated
 import typer
 from persistent.TimeStamp import TimeStamp
 from raftstorage.node.datadir.force_new_cluster import StoppedNode, open_for_recovery
+from raftstorage.node.diagnostics.problems import CORRUPTION_PAGE
 from raftstorage.node.engine.types import Z64
 from raftstorage.node.options import OptionError
 from raftstorage.proto.util.text import format_count
@@ -72,6 +73,7 @@ def _as_json(stopped: StoppedNode) -> dict[str, object]:
         "last_index": stopped.last_index,
         "uncertain_entries": stopped.uncertain,
         "has_log_loss": bool(stopped.log_loss),
+        "corruption": stopped.corruption,
         "members": [{"node_id": each.node_id, "address": each.address} for each in stopped.membership.members],
     }
 
@@ -114,6 +116,12 @@ def describe_recovery(directory: Path, stopped: StoppedNode) -> str:
         f"last log entry:      term {stopped.last_term}, entry {stopped.last_index}",
         f"other members:       {', '.join(others) or 'none'}",
     ]
+    if stopped.corruption:
+        lines.append(
+            f"\nThis node has found corrupt data ({stopped.corruption}). Recovery does not repair it. Prefer an "
+            "intact node or a backup that is as recent, and keep the directories of all nodes, because each may "
+            f"have the last intact copy ({CORRUPTION_PAGE})."
+        )
     if stopped.log_loss:
         lines.append(
             "\nThe log has lost its tail. Any commits after the latest transaction above will be missing."

@@ -22,6 +22,7 @@ from raftstorage.node.datadir.identity import (
     NodeMetadata,
     new_instance,
 )
+from raftstorage.node.datadir.integrity_record import read_record
 from raftstorage.node.datadir.log_check import PAGE_BYTES, LogTailLost, log_covers
 from raftstorage.node.datadir.segment_record import SegmentRecord
 from raftstorage.node.datadir.startup import DurableState, open_durable_state
@@ -50,6 +51,7 @@ class StoppedNode:
         last_term: The term of the last log entry.
         uncertain: The number of log entries of which this node does not know whether they were committed.
         log_loss: How the log is known to have lost its tail, or "" if it has not.
+        corruption: The corrupt data that the node has found, or "". A recovery keeps that finding.
     """
 
     identity: NodeIdentity
@@ -59,6 +61,7 @@ class StoppedNode:
     last_term: int
     uncertain: int
     log_loss: str = ""
+    corruption: str = ""
 
 
 class Recovery:
@@ -72,9 +75,9 @@ class Recovery:
         last_tid = max(each.last_tid for each in databases.engines.values())
         # The database may be newer than all that remains of the log.
         if durable.log_loss and not log_covers(durable.wal, applied, term):
-            self.stopped = StoppedNode(identity, durable.membership, last_tid, applied, term, 0, durable.log_loss)
+            stopped = StoppedNode(identity, durable.membership, last_tid, applied, term, 0, durable.log_loss)
         else:
-            self.stopped = StoppedNode(
+            stopped = StoppedNode(
                 identity,
                 Configurations(durable.membership, applied, log, PAGE_BYTES).latest,
                 max(_last_tid(durable.wal, applied), last_tid),
@@ -83,6 +86,7 @@ class Recovery:
                 log.last_index - max(applied, durable.hint.index),
                 durable.log_loss,
             )
+        self.stopped = replace(stopped, corruption=read_record(directory.path).finding)
 
     def recover(self) -> str:
         """Atomically make this node the only member, and return the new timeline id.

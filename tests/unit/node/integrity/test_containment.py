@@ -3,6 +3,7 @@
 import errno
 import json
 import os
+import shutil
 import time
 from contextlib import closing
 from pathlib import Path
@@ -10,8 +11,9 @@ from unittest.mock import Mock
 
 import pytest
 from raftstorage.client import ClientStorage
-from raftstorage.node.datadir.integrity_record import RECORD_FILE
+from raftstorage.node.datadir.integrity_record import PREVIOUS_DATABASE, RECORD_FILE
 from raftstorage.node.engine.store.blob_files import LinkedBlobFiles
+from raftstorage.node.recover import recover
 from ZODB.blob import Blob
 from ZODB.POSException import StorageError
 from ZODB.serialize import referencesf
@@ -150,3 +152,24 @@ def test_an_unreadable_mark_stays_until_a_check_has_a_result(site, monkeypatch):
         site.wait_for_problem(1, "cannot check its disk")
         assert "could not check its files" in site.verify(1).warning and site.finding(1)
     site.wait_until_intact(1)
+
+
+@pytest.mark.parametrize("content", [IMAGES[0], PAGES[30]], ids=["blob", "table"])
+def test_recover_reports_the_finding_and_keeps_it_with_the_previous_database(site, capsys, content):
+    directory = site.directory(1)
+    (segment,) = directory.glob("log/*.segment")
+    kept = shutil.copytree(site.database(1), directory / PREVIOUS_DATABASE)
+    files = {path: path.read_bytes() for path in kept.iterdir()}
+    site.damage(1, content)
+    site.verify(1)
+    site.wait_for_problem(1, ALONE)
+    wait_for(lambda: content in PAGES or not segment.exists(), "the compaction of the damaged log", SECONDS)
+    site.nodes.stop(1)
+    assert recover(directory, yes=True, as_json=True) == 0
+    output = capsys.readouterr()
+    assert json.loads(output.out)["corruption"] and "This node has found corrupt data" in output.err
+    site.nodes.start(1)
+    assert site.finding(1)
+    site.wait_for_problem(1, ALONE)
+    site.commit()
+    assert {path: path.read_bytes() for path in kept.iterdir()} == files
