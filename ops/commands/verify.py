@@ -84,14 +84,15 @@ def _format_result(verdict: module.VerifyResult) -> Iterator[str]:
             yield f"{name}: not verified: {node.error or 'it stopped responding before it finished'}"
             continue
         blobs = f", {format_count(report.blobs, 'blob')}" if report.blobs else ""
-        state = "intact" if node.is_intact else format_count(len(node.problems), "problem")
+        passed = "only partly checked" if report.warning else "intact"
+        state = passed if node.is_intact else format_count(len(node.problems), "problem")
         yield f"{name}: {format_count(report.records, 'record')}{blobs}, {format_size(report.bytes)}: {state}"
         for problem in node.problems[:MAX_LISTED_PROBLEMS]:
             yield f"  {problem}"
         if len(node.problems) > MAX_LISTED_PROBLEMS:
             yield f"  and {len(node.problems) - MAX_LISTED_PROBLEMS} more"
         if report.warning:
-            yield f"  warning: {report.warning}"
+            yield f"  warning: {report.warning}. Remove that cause, and verify again"
     yield from verdict.differences
     if any(node.is_corrupt for node in verdict.nodes):
         yield f"{_advise_on_corruption(verdict.nodes)} ({CORRUPTION_PAGE})"

@@ -111,16 +111,24 @@ def wait_until_ready(
 
 
 def verify_nodes(site: DrillTarget) -> None:
-    """Verify every database on every node. Raises CommandError unless all copies are intact and equal."""
+    """Verify every database on every node. Raises CommandError unless all copies prove intact and equal."""
     addresses = list(site.nodes().values())
     for name in list_names(",".join(addresses), _REQUEST_TIMEOUT_SECONDS):
-        result = verify(addresses, database=name, tid=None, references=False, timeout=_REQUEST_TIMEOUT_SECONDS)
-        if not result.ok:
-            reasons = [
-                f"node {node.node_id}: {node.error or next(iter(node.problems), 'it did not finish')}"
-                for node in result.nodes
-                if not node.is_intact
-            ]
+        # All databases share their files, which the verification of the default database always checks.
+        result = verify(
+            addresses,
+            database=name,
+            checks_files=False,
+            tid=None,
+            references=False,
+            timeout=_REQUEST_TIMEOUT_SECONDS,
+        )
+        reasons = [
+            f"node {node.node_id}: {node.error or next(iter(node.problems), node.report.warning or 'unfinished')}"
+            for node in result.nodes
+            if not node.is_intact or node.report.warning
+        ]
+        if reasons or result.differences:
             raise CommandError(
                 f"the disk was not deleted, because the verification of database {name} failed "
                 f"({'; '.join([*reasons, *result.differences])}). Run raftstorage verify --all, and follow its "
