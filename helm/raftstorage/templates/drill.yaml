@@ -89,7 +89,8 @@ spec:
     spec:
       # Do not retry: a successful second run could hide a failed first run.
       backoffLimit: 0
-      activeDeadlineSeconds: 3600
+      {{- /* lose-disk verifies all data before each deletion, so it gets the time limit of the verify job. */}}
+      activeDeadlineSeconds: {{ ternary 82800 3600 (eq $kind "lose-disk") }}
       template:
         metadata:
           {{- include "raftstorage.taskMetadata" (dict "root" . "name" "drill") | nindent 10 }}

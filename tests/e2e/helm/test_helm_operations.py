@@ -119,6 +119,8 @@ def test_drill_may_delete_only_the_releases_nodes(helm: str) -> None:
     }
     mild = parse(template(helm, ["drill.enabled=true", "drill.name=rolling-restart"]))
     assert {each for rule in one(mild, "Role")["rules"] for each in rule["resources"]} == {"pods", "services"}
+    jobs = [each["CronJob", f"{NAME}-drill"]["spec"]["jobTemplate"]["spec"] for each in (manifests, mild)]
+    assert [job["activeDeadlineSeconds"] / 3600 for job in jobs] == [23, 1]
 
 
 def test_a_drills_schedule_is_in_utc_wherever_the_control_plane_runs(helm: str) -> None:
