@@ -8,7 +8,6 @@
 
 A mutant has one mistake, such as a wrong comparison or a missing call, in a module that `areas.py` names. It gets
 up to 60 seconds of tests, without simulations and end-to-end tests, which are too slow. Running requires Linux.
-In the second draw with `--seed 97`, the tests caught 45 of the 55 mistakes that change behaviour (82%).
 
 A survivor needs a test, or a model-labelled reason in tests/mutation/reasons why it breaks no guarantee.
 To see that a new test kills it:
@@ -28,7 +27,7 @@ from pathlib import Path
 
 from tests.mutation.areas import ROOT, SAFETY_AREAS
 from tests.mutation.baseline import Baseline
-from tests.mutation.campaign import Campaign, DrawnMutant, load_reasons, print_report
+from tests.mutation.campaign import Campaign, DrawnMutant, find_obsolete_reasons, load_reasons, print_report
 from tests.mutation.guards import GUARD_KINDS, GUARDED_MODULES
 from tests.mutation.mutants import KINDS, find_sites
 from tests.mutation.sandbox import open_sandbox
@@ -55,9 +54,14 @@ def parse_arguments() -> argparse.Namespace:
             "--area", nargs="+", choices=[area.name for area in SAFETY_AREAS], help="only these areas"
         )
     parser.set_defaults(area=None, only=None, survivors=False, tests=None, first=False)
-    guards.add_argument("--since", metavar="REVISION", help="only the guards that have changed since this commit")
+    guards.add_argument(
+        "--since",
+        metavar="REVISION",
+        help="instead, the guards of all safety areas that changed since this commit",
+    )
+    groups = dict.fromkeys([*GUARDED_MODULES, *(area.name for area in SAFETY_AREAS)])
     for command in (guards, run, report):
-        command.add_argument("--group", nargs="+", choices=GUARDED_MODULES, help="only these groups of guards")
+        command.add_argument("--group", nargs="+", choices=groups, help="only these rows of the report")
     draw.add_argument("--seed", type=int, default=1)
     draw.add_argument("--count", type=int, default=300)
     kinds = "; ".join(f"`{kind}` {effect}" for kind, effect in KINDS.items())
@@ -149,6 +153,8 @@ def main() -> int:
     if options.command == "guards":
         campaign.draw_guards(options.since)
         run_mutants(campaign, options)
+        if obsolete := find_obsolete_reasons():
+            print("these reasons name no mutant any more, so move or delete them:", *sorted(obsolete))
     else:
         print(campaign.describe_draw())
     return int(not print_report(select_mutants(campaign, options), campaign.load_verdicts(first=options.first)))

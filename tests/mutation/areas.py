@@ -94,13 +94,15 @@ SAFETY_AREAS = (
         Group(
             "node/wal proto/util/files",
             """node/wal node/replica/test_log_writer proto/util/test_files node/shutdown
-            node/replica/test_log_compaction_sweep node/datadir/test_startup_sweep""",
+            node/replica/test_log_compaction_sweep node/datadir/test_startup_sweep
+            node/datadir/test_commit_hint node/datadir/test_log_check""",
         ),
         Group(
             """node/replica/apply node/replica/database node/replica/driver node/replica/log_*
             node/replica/retention node/replica/snapshots node/replica/state node/replica/waiters""",
             """node/replica node/shutdown node/service/test_storage_fatal_errors client/storage/test_joint
-            node/transactions/test_large_transaction_sweep node/snapshots/test_install_sweep""",
+            node/transactions/test_large_transaction_sweep node/snapshots/test_install_sweep
+            node/integrity/test_races""",
         ),
     ),
     Area(
@@ -122,6 +124,10 @@ SAFETY_AREAS = (
             "node/engine/store/kv node/engine/store/rocksdb* node/engine/store/slots",
             """node/engine/store node/engine/test_engine_faults node/engine/test_databases node/engine/reads
             node/shutdown""",
+        ),
+        Group(
+            "node/engine/store/bounded_scan",
+            "node/engine/store/test_bounded_scan_model node/engine/test_deleted_data",
         ),
         Group(
             """node/engine/addressing node/engine/catalog node/engine/databases node/engine/joint
@@ -187,9 +193,10 @@ SAFETY_AREAS = (
         Group(
             """node/snapshots/files node/snapshots/install node/snapshots/receiver node/snapshots/sender
             node/snapshots/staging node/peers/snapshots""",
-            "node/snapshots node/peers/test_snapshots* node/replica/test_snapshots",
+            """node/snapshots node/peers/test_snapshots* node/replica/test_snapshots node/integrity/test_races
+            node/integrity/test_repair* node/integrity/test_snapshot_guard""",
         ),
-        Group("node/integrity node/datadir/integrity_record", "node/integrity"),
+        Group("node/datadir/foreign_files", "node/datadir/test_identity ops/safety/test_paths"),
         Group(
             """node/datadir/clone_detection node/datadir/force_new_cluster node/datadir/identity
             node/datadir/startup node/datadir/commit_hint node/datadir/log_check node/datadir/segment_record""",
@@ -203,11 +210,18 @@ SAFETY_AREAS = (
         ),
     ),
     Area(
+        "integrity",
+        "promise 6: finding, reporting, containing and repairing corrupt data",
+        Group("node/integrity node/datadir/integrity_record", "node/integrity"),
+        Group("node/service/admin/verifier", "node/service/test_admin_verify node/integrity/test_containment"),
+    ),
+    Area(
         "client-commits",
         "promises 2 and 4: two-phase commit, retries, unknown outcomes and conflict resolution",
         Group(
             """client/routing/joint client/routing/leader client/routing/payload client/routing/retry
-            client/cluster/calls/joint client/cluster/calls/outcomes client/cluster/streams/multipart""",
+            client/cluster/calls/joint client/cluster/calls/outcomes client/cluster/streams/multipart
+            client/routing/space_wait""",
             """client/routing client/cluster/test_session* client/cluster/test_joint_outcomes
             client/cluster/test_pack_while_disconnected client/storage/test_tpc* client/storage/test_joint*
             node/transactions/test_large_transaction_sweep""",

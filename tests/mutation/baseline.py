@@ -16,10 +16,11 @@ import re
 from collections import defaultdict
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from pathlib import Path
 
 from tests.mutation.decisions import PROBE_FUNCTIONS, PROBED_KINDS, DecisionProbes
-from tests.mutation.guards import find_guard_group, find_guards
+from tests.mutation.guards import find_guards
 from tests.mutation.mutants import digest, list_functions, list_statements
 from tests.mutation.sandbox import Result, Sandbox
 from tests.mutation.scopes import Function
@@ -75,13 +76,12 @@ def _insert_probes(module: str, source: bytes, probes: list[Probe]) -> bytes:
         for index, statement in enumerate(list_statements(function)):
             numbers[statement] = len(probes)
             probes.append((module, key, index))
-    if find_guard_group(module):
-        decisions = DecisionProbes(tree, source)
-        for guard in find_guards(module, source):
-            if guard.kind in PROBED_KINDS:
-                decisions.add(guard, len(probes))
-                probes.append(guard.id)
-        decisions.visit(tree)
+    decisions = DecisionProbes(tree, source)
+    for guard in find_guards(module, source):
+        if guard.kind in PROBED_KINDS:
+            decisions.add(guard, len(probes))
+            probes.append(guard.id)
+    decisions.visit(tree)
     _ProbeInserter(numbers).visit(tree)
     position = int(ast.get_docstring(tree) is not None)
     position += sum(isinstance(node, ast.ImportFrom) and node.module == "__future__" for node in tree.body)
@@ -109,8 +109,13 @@ class Baseline:
         self._modules = list(modules)
 
     def _locate(self, file: str) -> Path:
-        version = digest((self._sandbox.root / file).read_bytes(), PROBE_FUNCTIONS)
+        version = digest((self._sandbox.root / file).read_bytes(), PROBE_FUNCTIONS, self._modules)
         return self._cache / f"{file.removesuffix('.py').replace('/', '.')}-{version}.json.gz"
+
+    @cached_property
+    def _probed_sources(self) -> tuple[dict[str, bytes], list[Probe]]:
+        root, probes = self._sandbox.root, []
+        return {name: _insert_probes(name, (root / name).read_bytes(), probes) for name in self._modules}, probes
 
     def load(self, files: Sequence[str]) -> list[PassingTest]:
         self.refresh(files)
@@ -122,10 +127,7 @@ class Baseline:
         if not (missing := [file for file in files if not self._locate(file).exists()]):
             return
         sandbox = self._sandbox
-        probes: list[Probe] = []
-        sources = {
-            name: _insert_probes(name, (sandbox.root / name).read_bytes(), probes) for name in self._modules
-        }
+        sources, probes = self._probed_sources
         path = sandbox.package / "_probes.bin"
         path.write_bytes(bytes(len(probes)))
         path.chmod(0o666)

@@ -31,8 +31,8 @@ class DrawnMutant:
 
     @property
     def group(self) -> str:
-        """The report's row: the group of guarded modules for a guard, and otherwise the area."""
-        return find_guard_group(self.module) if self.kind in GUARD_KINDS else self.area
+        """The report's row: the group for a guard of `GUARDED_MODULES`, and otherwise the area."""
+        return (self.kind in GUARD_KINDS and find_guard_group(self.module)) or self.area
 
     def __str__(self) -> str:
         return f"{self.id} {self.kind} {self.area} {self.module} {self.function}"
@@ -41,6 +41,10 @@ class DrawnMutant:
 def _map_areas() -> dict[str, str]:
     """Return the area of each module that may be mutated."""
     return {module: area.name for area in SAFETY_AREAS for module in area.modules}
+
+
+def _list_sites() -> list[list[Mutant]]:
+    return [site for module in _map_areas() for site in find_sites(module, (ROOT / module).read_bytes())]
 
 
 class Campaign:
@@ -53,20 +57,22 @@ class Campaign:
         return self._draw.exists()
 
     def draw(self, seed: int, count: int, kinds: Sequence[str], excluded: set[str]) -> None:
-        sites = [site for module in _map_areas() for site in find_sites(module, (ROOT / module).read_bytes())]
+        sites = _list_sites()
         mutants = draw(sites, seed, count, kinds, excluded)
         candidates = ", ".join(f"{sum(site[0].kind == kind for site in sites)} {kind}" for kind in kinds)
         self._save_draw(f"seed {seed} drew {len(mutants)} mutants from these sites: {candidates}", mutants)
 
     def draw_guards(self, since: str | None) -> None:
-        """Take every guard, or those that have changed since a git revision.
+        """Take every guard of `GUARDED_MODULES`, or those of all safety areas that changed since a git revision.
 
         This replaces an earlier draw. A guard that has not changed since that draw keeps its verdict.
         """
         mutants = []
-        for module in filter(find_guard_group, _map_areas()):
-            source = (ROOT / module).read_bytes()
-            mutants += find_changed_guards(ROOT, module, since) if since else find_guards(module, source)
+        for module in _map_areas():
+            if since:
+                mutants += find_changed_guards(ROOT, module, since)
+            elif find_guard_group(module):
+                mutants += find_guards(module, (ROOT / module).read_bytes())
         mutants.sort(key=lambda mutant: list(GUARD_KINDS).index(mutant.kind))
         self._save_draw(f"{len(mutants)} guards" + (f" have changed since {since}" if since else ""), mutants)
 
@@ -107,6 +113,11 @@ def load_reasons() -> dict[str, str]:
             for key, reason in reasons.items():
                 kinds |= dict.fromkeys(reason["ids"].split() if isinstance(reason, dict) else [key], kind)
     return kinds
+
+
+def find_obsolete_reasons() -> set[str]:
+    """Return the ids whose statements have been edited, moved or deleted."""
+    return load_reasons().keys() - {mutant.id for site in _list_sites() for mutant in site}
 
 
 def _format_score(row: Counter[str]) -> str:

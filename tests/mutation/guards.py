@@ -15,7 +15,7 @@ from pathlib import Path
 
 from tests.mutation.mutants import Mutant, Source, find_sites
 
-#: The modules that protect data, in groups. Each module must also be in one of the `SAFETY_AREAS`.
+#: The modules whose guards are all tried without `--since`, in groups. Each must be in one of the `SAFETY_AREAS`.
 GUARDED_MODULES = {
     "restores": """ops/backups/*restore* ops/backups/in_place* ops/backups/gc_mark.py ops/backups/private_node.py
         ops/backups/revert_source.py""",
@@ -123,5 +123,7 @@ def find_changed_guards(root: Path, module: str, revision: str) -> list[Mutant]:
         return subprocess.run(["git", *arguments], cwd=root, stdout=subprocess.PIPE, check=True).stdout
 
     earlier = run_git("show", f"{revision}:{module}") if run_git("ls-tree", revision, "--", module) else b""
+    if (source := (root / module).read_bytes()) == earlier:
+        return []
     unchanged = {mutant.id for mutant in find_guards(module, earlier)}
-    return [mutant for mutant in find_guards(module, (root / module).read_bytes()) if mutant.id not in unchanged]
+    return [mutant for mutant in find_guards(module, source) if mutant.id not in unchanged]

@@ -9,6 +9,7 @@ from types import ModuleType
 import pytest
 
 from tests.mutation.areas import SAFETY_AREAS, list_product_files
+from tests.mutation.campaign import Campaign, find_obsolete_reasons
 from tests.mutation.decisions import PROBE_FUNCTIONS, DecisionProbes
 from tests.mutation.guards import GUARDED_MODULES, find_changed_guards, find_guards
 
@@ -72,11 +73,15 @@ def test_probes_record_the_deciding_guards_and_change_no_result(body, arguments,
     assert [guards[number].replacement for number in probes.reached] == deciding
 
 
-def test_only_new_and_edited_guards_have_changed(tmp_path):
-    (tmp_path / "old.py").write_bytes(make_module("c = a < b|return b > c"))
+def commit_files(directory):
     git = ["git", "-c", "user.name=test", "-c", "user.email=test@example.com", "-c", "commit.gpgsign=false"]
     for arguments in (["init", "-q"], ["add", "."], ["commit", "-qm", "first"]):
-        subprocess.run([*git, *arguments], cwd=tmp_path, check=True)
+        subprocess.run([*git, *arguments], cwd=directory, check=True)
+
+
+def test_only_new_and_edited_guards_have_changed(tmp_path):
+    (tmp_path / "old.py").write_bytes(make_module("c = a < b|return b > c"))
+    commit_files(tmp_path)
     (tmp_path / "old.py").write_bytes(make_module("a.notify()|c = a < b|return a > c"))
     (tmp_path / "new.py").write_bytes(make_module("c = a < b"))
 
@@ -84,6 +89,28 @@ def test_only_new_and_edited_guards_have_changed(tmp_path):
     assert [guard.replacement for guard in find_changed_guards(tmp_path, "new.py", "HEAD")] == ["(a <= b)"]
     with pytest.raises(subprocess.CalledProcessError):
         find_changed_guards(tmp_path, "old.py", "no-such-revision")
+
+
+def test_changed_guards_come_from_all_safety_areas_and_lose_their_reasons(tmp_path, monkeypatch):
+    areas = {"node/wal/wal.py": "log", "node/pack/gc.py": "packs"}
+    monkeypatch.setattr("tests.mutation.campaign.ROOT", tmp_path)
+    monkeypatch.setattr("tests.mutation.campaign.REASONS", tmp_path)
+    monkeypatch.setattr("tests.mutation.campaign._map_areas", lambda: areas)
+    for module in areas:
+        (tmp_path / module).parent.mkdir(parents=True)
+        (tmp_path / module).write_bytes(make_module("return a < b"))
+    commit_files(tmp_path)
+    campaign = Campaign(tmp_path / "campaign")
+    campaign.draw_guards(None)
+    (guard,) = campaign.load_mutants()
+    (tmp_path / "log.toml").write_text(f'harmless.{guard.id} = "a reason"')
+    assert guard.group == "wal" and not find_obsolete_reasons()
+
+    for module in areas:
+        (tmp_path / module).write_bytes(make_module("return a < c"))
+    campaign.draw_guards("HEAD")
+    assert [each.group for each in campaign.load_mutants()] == ["wal", "packs"]
+    assert find_obsolete_reasons() == {guard.id}
 
 
 def test_every_guarded_module_is_in_a_safety_area():
