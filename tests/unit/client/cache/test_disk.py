@@ -455,6 +455,18 @@ def test_a_full_disk_only_fails_the_save(
     assert "failed to save the cache file" in caplog.text
 
 
+def test_the_save_after_a_failed_save_drops_the_records_that_were_invalidated_before(file: CacheFile) -> None:
+    cache = filled()
+    assert file.save(cache, "cluster") and t(2) in current(cache)
+    cache.invalidate(t(11), [t(2)])
+    with mock.patch("os.open", side_effect=OSError("mock: too many open files")):
+        assert not file.save(cache, "cluster")
+    assert file.save(cache, "cluster")
+    again = RecordCache()
+    assert file.load(again) == ("cluster", t(11), "")
+    assert t(2) not in current(again) and current(again) == current(cache)
+
+
 KILLED = """
 import os, sys
 from pathlib import Path

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from raftstorage.node.raft.types import Message, MessageType, Role
 
-from tests.unit.node.raft.one_node import ELECTION, deliver_message, role
+from tests.unit.node.raft.one_node import ELECTION, deliver_message, role, sent_by
 from tests.unit.node.raft.raft_cluster import Cluster
 
 STALL_TICKS = 2 * ELECTION
@@ -122,3 +122,11 @@ def test_an_election_finishes_although_two_syncs_exceed_the_election_timeout() -
     cluster.isolate(1)
     run_with_slow_disks(cluster, 30 * ELECTION, ELECTION + 2)
     assert Role.LEADER in (role(cluster, 2), role(cluster, 3))
+
+
+def test_a_node_sends_nothing_in_a_term_whose_write_is_still_in_flight() -> None:
+    cluster = Cluster()
+    for _ in ("starts the write", "arrives during the write"):
+        cluster.step(Message(MessageType.HEARTBEAT, 2, 1, 5))
+        assert cluster.nodes[1].writes and not cluster.in_flight
+    assert [(each.type, each.term) for each in sent_by(cluster)] == [(MessageType.HEARTBEAT_REPLY, 5)] * 2
