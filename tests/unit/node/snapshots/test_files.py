@@ -5,15 +5,17 @@ from __future__ import annotations
 import asyncio
 import os
 import random
+from contextlib import suppress
 from pathlib import Path
 from unittest.mock import AsyncMock, MagicMock
 
 import pytest
-from raftstorage.node.snapshots.files import SystemSnapshotFiles, ThreadWorker, remove_tree
+from raftstorage.node.snapshots.files import SystemSnapshotFiles, ThreadWorker, move_durably, remove_tree
 from raftstorage.node.snapshots.types import SnapshotCorrupt
 
+from tests.simulation.model_disk import CRASH_MODES, Crash, ModelDisk
 from tests.unit.node.snapshots.serving_node import MIB, ServingNode, served
-from tests.unit.node.snapshots.sources import run
+from tests.unit.node.snapshots.sources import NODE, run
 
 
 def test_checksum_of_a_table_is_computed_once_for_all_snapshots(tmp_path: Path) -> None:
@@ -133,3 +135,20 @@ def test_cancellation_waits_for_running_work() -> None:
         await worker.close()
 
     run(work())
+
+
+def test_a_moved_directory_survives_a_power_cut(disk: ModelDisk) -> None:
+    disk.put(NODE / "snapshots/copy/synced", b"old")
+    before, steps = disk.image("nothing"), range(12)
+    for step in steps:
+        for how in CRASH_MODES:
+            disk.restore(before)
+            disk.write(disk.create_empty(NODE / "snapshots/copy/unsynced"), b"new", 0)
+            disk.crash_at = len(disk.steps) + step
+            with suppress(Crash):
+                move_durably(disk, NODE / "snapshots/copy", NODE / "kept")
+            disk.end(how)
+            if step == steps[-1]:
+                assert not disk.names(NODE / "snapshots")
+            if disk.is_directory(NODE / "kept") or step == steps[-1]:
+                assert disk.directory_contents(NODE / "kept") == {"synced": b"old", "unsynced": b"new"}

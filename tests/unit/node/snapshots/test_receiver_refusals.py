@@ -7,8 +7,15 @@ from typing import Any
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from raftstorage.node.snapshots.install import switch_database
-from raftstorage.node.snapshots.types import SnapshotRefused, SnapshotTooLarge, SnapshotUnavailable, is_file_name
+from raftstorage.node.snapshots.install import database_name, switch_database
+from raftstorage.node.snapshots.receiver import Requirements
+from raftstorage.node.snapshots.types import (
+    SnapshotCorrupt,
+    SnapshotRefused,
+    SnapshotTooLarge,
+    SnapshotUnavailable,
+    is_file_name,
+)
 from raftstorage.proto import raft_pb2 as pb
 
 from tests.simulation.model_disk import ModelDisk
@@ -101,3 +108,14 @@ def test_already_installed_snapshot_is_refused(disk: ModelDisk) -> None:
 def test_inactive_directory_with_the_same_name_is_replaced(disk: ModelDisk) -> None:
     disk.put(NODE / "db-9-2" / "CURRENT", b"left behind")
     check_fetched(disk, run(fetcher(disk).fetch(Source())))
+
+
+def test_the_receiver_checks_the_requirements_that_an_older_sender_ignores(disk: ModelDisk) -> None:
+    with pytest.raises(SnapshotRefused, match="before 10"):
+        run(fetcher(disk).fetch(Source(), Requirements(min_index=10)))
+    with pytest.raises(SnapshotCorrupt):
+        run(fetcher(disk).fetch(Source(), Requirements(rejected_id="a" * 32)))
+    wanted = Requirements(min_index=9, spare_name=database_name(8, 2))
+    for name in (database_name(9, 2), wanted.spare_name):
+        assert run(fetcher(disk).fetch(Source(), wanted)).path.name == name
+        switch_database(NODE, database_name(9, 2), 9, 2, disk)

@@ -1,0 +1,91 @@
+"""What a sender does with a snapshot that is corrupt, outdated or too short. The guard is a mock."""
+
+import asyncio
+from contextlib import nullcontext
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+from raftstorage.node.snapshots.sender import BadRequest
+from raftstorage.node.snapshots.types import SnapshotCorrupt, SnapshotError
+from raftstorage.proto import raft_pb2 as pb
+
+from tests.support.polling import until
+from tests.unit.node.snapshots.serving_node import served
+
+
+def add_guard(node, *results, is_corrupt=False, is_needed=False):
+    """Give the store a guard whose checks have these results in turn."""
+    node.store.guard = guard = Mock(is_corrupt=is_corrupt, hold_compactions=nullcontext)
+    guard.check, guard.is_needed.return_value = AsyncMock(side_effect=results), is_needed
+    return guard
+
+
+@pytest.mark.parametrize(
+    ("fields", "is_corrupt", "result", "is_needed", "refusal"),
+    [
+        ({"is_checked": True}, False, "a finding", False, ""),
+        ({"is_checked": True}, True, "", True, "has found corrupt data"),
+        ({"is_checked": True, "accepts_corrupt": True}, True, "a finding", False, ""),
+        # A receiver of an older release checks nothing.
+        ({}, False, "", False, ""),
+        ({}, False, "a finding", False, "a finding"),
+        ({}, False, SnapshotError("no result"), False, "no result"),
+        ({}, True, "", False, "has found corrupt data"),
+        ({}, True, "a finding", True, ""),
+    ],
+)
+def test_who_gets_data_that_is_in_doubt(tmp_path, fields, is_corrupt, result, is_needed, refusal):
+    async def work(node):
+        add_guard(node, result, is_corrupt=is_corrupt, is_needed=is_needed)
+        with pytest.raises(SnapshotCorrupt, match=refusal) if refusal else nullcontext():
+            await node.take(request=pb.SnapshotRequest(**fields))
+
+    assert bool(served(tmp_path, work).events.sent) == (not refusal)
+
+
+@pytest.mark.parametrize(("result", "is_corrupt", "made"), [("", False, 1), ("bad", True, 1), ("bad", False, 2)])
+def test_a_doubted_snapshot_is_replaced_once_the_database_is_intact(tmp_path, result, is_corrupt, made):
+    async def work(node):
+        guard = add_guard(node, result, "", is_corrupt=is_corrupt, is_needed=True)
+        manifest, _ = await node.take(until=0)
+        await node.take(request=pb.SnapshotRequest(snapshot_id=manifest.snapshot_id), until=0)
+        assert guard.report.call_count == bool(result)
+
+    assert served(tmp_path, work).made == made
+
+
+def test_a_snapshot_of_a_replaced_database_is_neither_sent_nor_reported(tmp_path):
+    async def work(node):
+        guard, node.gate = add_guard(node, "in the old database", "", ""), asyncio.Event()
+        taking = asyncio.create_task(node.take(until=0))
+        await until(lambda: node.made)
+        node.store.invalidate()
+        node.gate.set()
+        manifest, _ = await taking
+        assert node.made == 2 and not guard.report.called
+        node.store.invalidate()
+        await node.take(request=pb.SnapshotRequest(snapshot_id=manifest.snapshot_id), until=0)
+
+    assert served(tmp_path, work).made == 3
+
+
+def test_a_snapshot_reaches_the_requested_index(tmp_path):
+    async def work(node):
+        for index in (10, 10, 11):
+            node.index = index
+            assert (await node.take(request=pb.SnapshotRequest(min_index=index), until=0))[0].index == index
+        with pytest.raises(BadRequest, match="has not applied entry 12"):
+            await node.take(request=pb.SnapshotRequest(min_index=12))
+
+    assert served(tmp_path, work).made == 2
+
+
+@pytest.mark.parametrize("error", [OSError, RuntimeError])
+def test_only_a_failure_of_the_files_is_reported(tmp_path, error):
+    async def work(node):
+        guard, node.error = add_guard(node), error("mock failure")
+        with pytest.raises(SnapshotError, match="mock failure"):
+            await node.take()
+        assert guard.report.called == (error is OSError)
+
+    served(tmp_path, work)
