@@ -20,7 +20,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from itertools import chain, count, islice
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from raftstorage.proto.stores.window import RequestWindow
 from raftstorage.proto.tids import MAX_TID, Z64, next_tid, timestamp_tid
@@ -202,26 +202,10 @@ class CutFiles:
 
     def _read(self, number: int) -> Cut:
         name = _cut_name(number)
-        fields = read_checksummed(name, self._store, "cut")
-        if fields["number"] != number:
+        cut = read_checksummed(name, self._store, "cut", _decode)
+        if cut.number != number:
             raise CorruptManifest(f"{self._store.name}/{name} has the contents of another cut: remove it")
-        entries = [
-            CutEntry(
-                each["id"],
-                each["name"],
-                bytes.fromhex(each["last"]),
-                bytes.fromhex(each["first"]),
-                each.get("backup", ""),
-                each.get("is_partial", False),
-                bytes.fromhex(each.get("since", Z64.hex())),
-                each.get("origin", ""),
-                each.get("promoted", 0),
-                decode_name_record(each.get("name_record")),
-            )
-            for each in fields["databases"]
-        ]
-        links = fields.get("previous"), fields.get("unchanged_since", 0.0)
-        return Cut(fields["time"], entries, bytes.fromhex(fields["split_after"]), number, *links)
+        return cut
 
     def publish(self, cut: Cut) -> Cut | None:
         """Make `cut` the latest cut, unless a concurrent run has published a later one. Returns the latest cut.
@@ -326,6 +310,26 @@ def _encode(cut: Cut) -> bytes:
     fields = {"format": FORMAT, "time": cut.time, "split_after": cut.split_after.hex(), "databases": entries}
     links = {"number": cut.number, "previous": cut.previous, "unchanged_since": cut.unchanged_since}
     return encode_checksummed(fields | links)
+
+
+def _decode(fields: dict[str, Any]) -> Cut:
+    entries = [
+        CutEntry(
+            each["id"],
+            each["name"],
+            bytes.fromhex(each["last"]),
+            bytes.fromhex(each["first"]),
+            each.get("backup", ""),
+            each.get("is_partial", False),
+            bytes.fromhex(each.get("since", Z64.hex())),
+            each.get("origin", ""),
+            each.get("promoted", 0),
+            decode_name_record(each.get("name_record")),
+        )
+        for each in fields["databases"]
+    ]
+    links = fields.get("previous"), fields.get("unchanged_since", 0.0)
+    return Cut(fields["time"], entries, bytes.fromhex(fields["split_after"]), fields["number"], *links)
 
 
 def _is_ahead(published: Cut, cut: Cut) -> bool:

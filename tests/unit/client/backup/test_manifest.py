@@ -1,11 +1,19 @@
 """A manifest keeps every field, and offers exactly the points in time that its segments can restore."""
 
+import json
 from dataclasses import fields, replace
 
 import pytest
-from raftstorage.client.backup.manifest import Manifest, NoSuchMoment, SegmentInfo, encode_manifest, read_manifest
+from raftstorage.client.backup.manifest import (
+    Manifest,
+    NoSuchMoment,
+    SegmentInfo,
+    encode_checksummed,
+    encode_manifest,
+    read_manifest,
+)
 from raftstorage.client.backup.name_record import NameRecord
-from raftstorage.client.backup.stores import DirectoryStore
+from raftstorage.client.backup.stores import DAMAGE_ERRORS, BackupError, DirectoryStore
 from raftstorage.proto.epochs import Epoch, Position
 from raftstorage.proto.periods import WrongPeriod
 
@@ -31,6 +39,27 @@ def test_every_field_is_stored(tmp_path):
     assert [each.name for each in fields(Manifest) if getattr(manifest, each.name) == each.default] == []
     (tmp_path / manifest.file_name).write_bytes(encode_manifest(manifest))
     assert read_manifest(manifest.file_name, DirectoryStore(tmp_path)) == manifest
+
+
+@pytest.mark.parametrize(
+    "change",
+    [
+        {"format": None},
+        {"number": 1.0},
+        {"parts": [{}]},
+        {"packed": "not hex"},
+        {"recorded": {"epochs": [1]}},
+        {"wrong_periods": [[]]},
+        {"name_record": [1]},
+    ],
+    ids=str,
+)
+def test_a_malformed_manifest_with_a_valid_checksum_is_refused_but_not_called_lost(tmp_path, change):
+    manifest = Manifest("id", number=1)
+    (tmp_path / manifest.file_name).write_bytes(encode_checksummed(json.loads(encode_manifest(manifest)) | change))
+    with pytest.raises(BackupError, match=f"{manifest.file_name}.*not a valid manifest") as raised:
+        read_manifest(manifest.file_name, DirectoryStore(tmp_path))
+    assert not isinstance(raised.value, DAMAGE_ERRORS)
 
 
 def list_chains(parts, after):

@@ -7,8 +7,8 @@ import pytest
 from raftstorage.client.backup import cuts
 from raftstorage.client.backup.archive import Archive
 from raftstorage.client.backup.cuts import Cut, CutEntry, CutFiles
-from raftstorage.client.backup.manifest import CorruptManifest
-from raftstorage.client.backup.stores import DirectoryStore
+from raftstorage.client.backup.manifest import CorruptManifest, encode_checksummed
+from raftstorage.client.backup.stores import BackupError, DirectoryStore
 from raftstorage.ops.backups.cleanup import clean_up_cuts
 from raftstorage.proto.tids import Z64
 
@@ -74,6 +74,13 @@ def test_an_older_cut_does_not_pass_for_the_latest(tmp_path):
     latest.write_bytes(older.read_bytes())
     with pytest.raises(CorruptManifest, match="contents of another cut"):
         next(CutFiles(DirectoryStore(tmp_path)).read_all())
+
+
+def test_a_malformed_cut_with_a_valid_checksum_is_never_skipped(tmp_path):
+    _, latest = publish(tmp_path, "aa")
+    latest.write_bytes(encode_checksummed({"format": 1, "number": 2}))
+    with pytest.raises(BackupError, match=f"{latest.name}.*not a valid cut"):
+        next(CutFiles(DirectoryStore(tmp_path)).read_all(skip_corrupt=True))
 
 
 def test_a_reader_skips_a_cut_that_is_deleted_after_the_listing(tmp_path):
