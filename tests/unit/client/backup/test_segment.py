@@ -15,6 +15,7 @@ from raftstorage.client.backup.segment import (
     Segment,
     SegmentWriter,
     TransactionHeader,
+    parse_frame,
 )
 from raftstorage.client.backup.stores import Corrupt, DirectoryStore
 from raftstorage.proto.tids import Z64
@@ -164,3 +165,14 @@ def test_an_index_entry_that_misses_its_record_is_corruption(tmp_path, target):
     assert file.load(entry) == items[1]
     with pytest.raises(Corrupt):
         file.load(entry._replace(offset=offset))
+
+
+@pytest.mark.parametrize("metadata", [b"1", b'{"user": 1}', b'{"extension": 1}', b"[" * 200_000], ids=len)
+def test_malformed_metadata_is_refused(metadata):
+    with pytest.raises(ValueError):
+        parse_frame(b"transaction 0000000000000001 %b\n" % metadata)
+
+
+def test_a_negative_record_size_does_not_move_the_parser_back():
+    with pytest.raises(ValueError, match="negative size"):
+        parse_frame(b"record 0000000000000001 -29\n", limit=10)
