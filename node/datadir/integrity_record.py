@@ -27,10 +27,12 @@ def read_record(directory: Path, files: SnapshotFiles = SYSTEM_FILES) -> Integri
     """Return the record of a data directory. An unreadable record is a finding, because it may have held one."""
     try:
         content = json.loads(files.read_all(directory / RECORD_FILE))
-        return IntegrityRecord(str(content["finding"]), tuple(map(float, content["repairs"])))
+        if not (finding := str(content["finding"])).isprintable():  # a status reply cannot hold a lone surrogate
+            raise ValueError("the finding has unprintable characters")
+        return IntegrityRecord(finding, tuple(map(float, content["repairs"])))
     except FileNotFoundError:
         return IntegrityRecord()
-    except (OSError, ValueError, KeyError, TypeError) as error:
+    except (OSError, ValueError, KeyError, TypeError, OverflowError, RecursionError) as error:
         return IntegrityRecord(f"cannot read {RECORD_FILE}: {error}")
 
 

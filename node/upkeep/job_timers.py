@@ -24,10 +24,11 @@ class JobTimers:
         self._path = directory / TIMERS_FILE
         self._now = now
         stored: dict[str, float] = {}
-        with suppress(OSError, ValueError, TypeError):
+        with suppress(OSError, ValueError, TypeError, OverflowError, RecursionError):
             stored = {job: float(since) for job, since in dict(json.loads(self._path.read_bytes())).items()}
         current = now()
-        self._since = {job: min(current, stored.get(job, current)) for job in jobs}  # a clock may have been ahead
+        # A clock may have been ahead, and a damaged file may hold any number.
+        self._since = {job: stored[job] if 0 <= stored.get(job, -1) < current else current for job in jobs}
         # While the node runs, a jump of the clock must not change the timers.
         self._monotonic_since = {job: time.monotonic() - (current - since) for job, since in self._since.items()}
         if self._since != stored:
