@@ -9,6 +9,7 @@ through shared references. Every traversal in this module is therefore bounded.
 
 from __future__ import annotations
 
+import operator
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from datetime import UTC, date, datetime, time, timedelta, timezone
@@ -29,8 +30,9 @@ _MAX_INT_BITS = 8000
 
 def _decode_timezone(found: Any) -> timezone:
     match found:
-        case Instance(maker=Global("datetime.timezone"), arguments=tuple((offset, *_))):
-            return timezone(to_python(offset))
+        case Instance(maker=Global("datetime.timezone"), arguments=tuple((Instance() as offset, *_))):
+            if _class_path(offset) == "datetime.timedelta":  # any other value could contain the time zone again
+                return timezone(to_python(offset))
     raise ValueError("unsupported time zone type")
 
 
@@ -86,7 +88,7 @@ def to_python(value: Any) -> Any:
     path = _class_path(value)
     try:
         if path == "uuid.UUID":
-            return UUID(int=get_attribute(value.state, "int"))
+            return UUID(int=operator.index(get_attribute(value.state, "int")))
         if path == "DateTime.DateTime.DateTime":
             return _decode_zope_datetime(value)
         if path in _DECODERS:
@@ -188,10 +190,11 @@ class LazyElements(Sequence[Element]):
         return Element(self._accessor, index, value)
 
 
-def get_elements(value: Any, *, is_state: bool = False) -> Sequence[Element] | None:
+def get_elements(value: Any, *, is_state: bool = False, depth: int = 0) -> Sequence[Element] | None:
     """Return the elements of a value, or None if the value is a scalar.
 
-    If `is_state` is true, the value is an object's state, and its entries are returned as attributes.
+    If `is_state` is true, the value is an object's state, and its entries are returned as attributes. `depth`
+    counts the enclosing states, because a state can be an instance with a state of its own.
     """
     value = to_python(value)
     if is_state and (named := get_attributes(value)) is not None:
@@ -202,16 +205,16 @@ def get_elements(value: Any, *, is_state: bool = False) -> Sequence[Element] | N
         case Instance() if is_set(value):
             return [Element("", None, each) for each in value.items or ()]
         case Instance():
-            return _instance_elements(value)
+            return _instance_elements(value, depth)
     return None
 
 
-def _instance_elements(value: Instance) -> list[Element]:
+def _instance_elements(value: Instance, depth: int = 0) -> list[Element]:
     found: list[Element] = []
     if isinstance(value.arguments, tuple):
         found += [Element("", f"argument {number}", each) for number, each in enumerate(value.arguments, 1)]
     if value.state is not None:
-        of_state = get_elements(value.state, is_state=True)
+        of_state = get_elements(value.state, is_state=True, depth=depth + 1) if depth < _MAX_DEPTH else None
         found += [Element("", "state", value.state)] if of_state is None else of_state
     return [*found, *(get_elements(value.items) or () if value.items is not None else ())]
 
@@ -295,7 +298,9 @@ def _format_tokens(value: Any, depth: int) -> Iterator[str]:
 
 
 def _as_argument(part: Element) -> tuple[Any, ...]:
-    return (Global(part.step[1:]), part.value) if part.accessor == "." else (part.value,)
+    if part.accessor != ".":
+        return (part.value,)
+    return Global(part.key) if isinstance(part.key, str) and part.key.isidentifier() else part.key, part.value
 
 
 def _format_items(

@@ -140,3 +140,21 @@ def test_format_age() -> None:
         "just now", "1 minute ago", "2 hours ago", "3 days ago", "1 year ago",
     ]  # fmt: skip
     assert age(-100) == "in the future (clock skew)"
+
+
+@pytest.mark.parametrize(
+    ("pickled", "start"),
+    [
+        pytest.param(b"cm\nC\n)R2b.", "C(C(", id="its own state"),
+        pytest.param(b"cm\nC\n)R" * 2000 + b"b" * 1999 + b".", "C(C(", id="nested states"),
+        pytest.param(b"cm\nC\n)Rq\0}h\0Nsb.", "C(C(", id="its own attribute name"),
+        pytest.param(b"cuuid\nUUID\n)R}Vint\nF1.5\nsb.", "UUID(int=1.5)", id="a float as a UUID"),
+        pytest.param(
+            b"cdatetime\ntime\n]q\0Rq\1h\0(C\6\0\0\0\0\0\0cdatetime\ntimezone\nh\1\x85Re0.",
+            "time(",
+            id="its own time zone offset",
+        ),
+    ],
+)
+def test_a_malformed_instance_is_shown_as_a_call(pickled: bytes, start: str) -> None:
+    assert format_value(PickleReader(pickled, lambda reference: reference).load()).startswith(start)
