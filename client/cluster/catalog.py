@@ -5,10 +5,7 @@ The scripts in released Helm charts import this module by name, so it must not m
 
 from __future__ import annotations
 
-import asyncio
-import logging
 import os
-import time
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, Any
@@ -26,22 +23,16 @@ from raftstorage.proto.transport.channels import ACCESS_DENIED_CODES, CommandAcc
 from raftstorage.proto.transport.errors import NotSent
 from raftstorage.proto.transport.tls import Access, TlsError
 
+from .admin_call import AdminCall, FailedRound
 from .loop import run_coroutine
 
 if TYPE_CHECKING:
     from .cluster import Cluster
 
-log = logging.getLogger(__name__)
-
-#: A call that finds no leader logs the reasons at this interval, so that a long timeout does not hide them.
-REMIND_SECONDS = 30.0
-#: How long one node may take to respond before the next node is tried. The limit grows by the time that the call
-#: has already waited, so that a slow node can use the whole timeout.
-ATTEMPT_TIMEOUT_SECONDS = 5.0
 #: An attempt that runs into the deadline in less time than this does not show that the node is slow.
 MIN_CONCLUSIVE_SECONDS = 1.0
-#: The pause after all nodes have been tried, such as during an election. It doubles within these bounds.
-RETRY_SECONDS, MAX_RETRY_SECONDS = 0.1, 0.8
+#: The pause after all nodes have been tried, such as during an election. Later pauses are longer.
+RETRY_SECONDS = 0.1
 _TOO_OLD_FOR_QUOTAS = (
     grpc.StatusCode.UNIMPLEMENTED,
     "a member of the cluster is too old for quotas: upgrade all nodes",
@@ -135,79 +126,100 @@ class Catalog:
         if (access := resolve_access(self._access)) is not None:
             with suppress(TlsError):  # each connection attempt reports unusable files
                 access.material()
-        work = self._call_any_node(method, request, access, is_change=is_change, has_quota=has_quota)
-        return run_coroutine(work)
+        call = _CatalogCall(
+            self._addresses, access, self._timeout, method, request, is_change=is_change, has_quota=has_quota
+        )
+        return call.run()
 
-    async def _call_any_node(
-        self, method: str, request: Any, access: Access | None, *, is_change: bool, has_quota: bool
-    ) -> pb.DatabasesReply:
-        """Try the nodes as they respond, until one serves the request or the timeout expires."""
-        deadline = time.monotonic() + self._timeout
-        errors: dict[str, tuple[grpc.StatusCode, str]] = {}
-        may_have_changed = was_denied = False
-        remind_at = time.monotonic() + REMIND_SECONDS
-        leaders: dict[str, ReportedMember] = {}  # by advertised address
-        pause = RETRY_SECONDS
 
-        def record_failure(address: str, error: grpc.aio.AioRpcError, timeout: float) -> None:
-            """Record a node's failure. An attempt that the deadline cut short keeps the node's earlier reason."""
-            details = error.details() or ""
-            is_cut_short = timeout < MIN_CONCLUSIVE_SECONDS and time.monotonic() >= deadline
-            if is_cut_short and error.code() in _UNANSWERED_CODES and address in errors:
-                _, details = errors[address]
-            errors[address] = error.code(), details
+class _CatalogCall(AdminCall[pb.DatabasesReply]):
+    """Tries the nodes as they respond. A change can be sent to each of them, because it has a request id."""
 
-        while True:
-            tried: set[str] = set()
-            while untried := {a: leaders.get(a) for a in (*leaders, *self._addresses) if a not in tried}:
-                left = deadline - time.monotonic()
-                timeout = min(ATTEMPT_TIMEOUT_SECONDS + self._timeout - left, max(RETRY_SECONDS, left))
-                channel, failures = await _connect(untried, access, timeout)
-                for address, failure in failures.items():
-                    record_failure(address, failure, timeout)
-                if channel is None:
-                    break
-                address, was_sent = channel.address, False
-                tried.add(address)
-                try:
-                    async with channel.resources:
-                        # A failure here shows that the node is unreachable, before a change is sent to it.
-                        members = await channel.stub.Members(pb.MembersRequest(), timeout=timeout)
-                        leaders = self._find_leader(members, address) or leaders
-                        if has_quota and members.level < QUOTAS_LEVEL:  # an older leader would ignore the quota
-                            errors[address] = _TOO_OLD_FOR_QUOTAS
-                            continue
-                        was_sent = True
-                        reply: pb.DatabasesReply = await getattr(channel.stub, method)(request, timeout=timeout)
-                        return reply
-                except grpc.aio.AioRpcError as error:
-                    record_failure(address, error, timeout)
-                    code, details = error.code(), error.details() or ""
-                    was_sent &= not isinstance(error, NotSent)
-                if was_sent:
-                    _raise_if_refused(address, code, details)
-                    may_have_changed |= is_change and code is not grpc.StatusCode.FAILED_PRECONDITION
-            reasons = "; ".join(f"{address}: {details}" for address, (_, details) in errors.items())
-            is_denied = all(code in ACCESS_DENIED_CODES for code, _ in errors.values())
-            is_late = time.monotonic() >= deadline
-            # Require two denials in a row, because a node that is restarting can appear to deny access.
-            if is_denied and (was_denied or is_late) and not may_have_changed:
-                raise AccessDenied(reasons)
-            if is_late and may_have_changed:
-                raise CatalogOutcomeUnknown(
-                    f"no leader confirmed the change ({reasons}). Run `raftstorage database list` to see whether "
-                    "it was made"
+    def __init__(
+        self,
+        addresses: Sequence[str],
+        access: Access | None,
+        timeout: float,
+        method: str,
+        request: Any,
+        *,
+        is_change: bool,
+        has_quota: bool,
+    ) -> None:
+        super().__init__(timeout, RETRY_SECONDS)
+        self._addresses, self._access = addresses, access
+        self._method, self._request = method, request
+        self._is_change, self._has_quota = is_change, has_quota
+        self._errors: dict[str, tuple[grpc.StatusCode, str]] = {}
+        self._leaders: dict[str, ReportedMember] = {}  # by advertised address
+        self._is_outcome_unknown = False
+
+    def _try_round(self) -> pb.DatabasesReply | FailedRound:
+        return run_coroutine(self._try_nodes())
+
+    async def _try_nodes(self) -> pb.DatabasesReply | FailedRound:
+        tried: set[str] = set()
+        while untried := {a: self._leaders.get(a) for a in (*self._leaders, *self._addresses) if a not in tried}:
+            seconds = self._choose_attempt_seconds(RETRY_SECONDS)
+            channel, failures = await _connect(untried, self._access, seconds)
+            for address, failure in failures.items():
+                self._record_failure(address, failure, seconds)
+            if channel is None:
+                break
+            tried.add(channel.address)
+            if (reply := await self._try_node(channel, seconds)) is not None:
+                return reply
+        return FailedRound(
+            "; ".join(f"{address}: {details}" for address, (_, details) in self._errors.items()),
+            is_denied=all(code in ACCESS_DENIED_CODES for code, _ in self._errors.values()),
+        )
+
+    async def _try_node(self, channel: AdminChannel, seconds: float) -> pb.DatabasesReply | None:
+        address, was_sent = channel.address, False
+        try:
+            async with channel.resources:
+                # A failure here shows that the node is unreachable, before a change is sent to it.
+                members = await channel.stub.Members(pb.MembersRequest(), timeout=seconds)
+                self._leaders = self._find_leader(members, address) or self._leaders
+                if self._has_quota and members.level < QUOTAS_LEVEL:  # an older leader would ignore the quota
+                    self._errors[address] = _TOO_OLD_FOR_QUOTAS
+                    return None
+                was_sent = True
+                reply: pb.DatabasesReply = await getattr(channel.stub, self._method)(
+                    self._request, timeout=seconds
                 )
-            if _TOO_OLD_FOR_QUOTAS in errors.values() and is_late:  # a new cluster also starts at a low level
-                raise CatalogRefused(_TOO_OLD_FOR_QUOTAS[1])
-            if is_late:
-                raise ClientDisconnected(f"no leader was found ({reasons})")
-            if time.monotonic() >= remind_at:
-                remind_at = time.monotonic() + REMIND_SECONDS
-                log.warning("still waiting for a leader (%s)", reasons)
-            was_denied = is_denied
-            await asyncio.sleep(min(pause, deadline - time.monotonic()))
-            pause = min(2 * pause, MAX_RETRY_SECONDS)
+                return reply
+        except grpc.aio.AioRpcError as error:
+            self._record_failure(address, error, seconds)
+            code, details = error.code(), error.details() or ""
+            was_sent &= not isinstance(error, NotSent)
+        if was_sent:
+            _raise_if_refused(address, code, details)
+            self._is_outcome_unknown |= code is not grpc.StatusCode.FAILED_PRECONDITION
+        return None
+
+    def _record_failure(self, address: str, error: grpc.aio.AioRpcError, seconds: float) -> None:
+        """Record a node's failure. An attempt that the deadline cut short keeps the node's earlier reason."""
+        details = error.details() or ""
+        is_cut_short = seconds < MIN_CONCLUSIVE_SECONDS and self._seconds_left <= 0
+        if is_cut_short and error.code() in _UNANSWERED_CODES and address in self._errors:
+            _, details = self._errors[address]
+        self._errors[address] = error.code(), details
+
+    def _may_have_changed(self) -> bool:
+        return self._is_change and self._is_outcome_unknown
+
+    def _create_error(self, last: FailedRound) -> Exception:
+        if self._may_have_changed():
+            return CatalogOutcomeUnknown(
+                f"no leader confirmed the change ({last.reasons}). Run `raftstorage database list` to see whether "
+                "it was made"
+            )
+        if last.is_denied:
+            return AccessDenied(last.reasons)
+        if _TOO_OLD_FOR_QUOTAS in self._errors.values():  # not final earlier: a new cluster starts at a low level
+            return CatalogRefused(_TOO_OLD_FOR_QUOTAS[1])
+        return ClientDisconnected(f"no leader was found ({last.reasons})")
 
     def _find_leader(self, reply: pb.MembersReply, address: str) -> dict[str, ReportedMember]:
         """Return by its address the leader that the node at `address` has reported, unless it is that node."""

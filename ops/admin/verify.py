@@ -13,7 +13,8 @@ from typing import Any
 import grpc
 import grpc.aio
 from raftstorage.node.diagnostics.status import NodeStatus
-from raftstorage.ops.admin.members import NotFound, call_leader, list_members
+from raftstorage.ops.admin.leader import NotFound, call_leader
+from raftstorage.ops.admin.members import list_members
 from raftstorage.ops.admin.polling import ClusterPoller, error_status, require_database
 from raftstorage.ops.admin.status_json import scalar_fields
 from raftstorage.ops.output.errors import CommandError

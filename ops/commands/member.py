@@ -7,6 +7,7 @@ from typing import Annotated, Any
 import typer
 from raftstorage.ops.addresses import DEFAULT_ADDRESSES, split_addresses, split_location
 from raftstorage.ops.admin import members
+from raftstorage.ops.admin.leader import call_leader
 from raftstorage.ops.arguments.database import DatabaseCommand
 from raftstorage.ops.arguments.options import ChangedDatabaseOption, DatabaseOption, JsonOption, timeout_option
 from raftstorage.ops.output.terminal import cli_command, print_json
@@ -149,7 +150,7 @@ def transfer_leader(
     restart that node without the option.
     """
     request = pb.TransferLeaderRequest(to_node=to)
-    reply = members.call_leader(split_location(addresses)[0], timeout, "TransferLeader", request)
+    reply = call_leader(split_location(addresses)[0], timeout, "TransferLeader", request)
     if as_json:
         print_json({"leader_id": reply.leader_id})
     else:

@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from raftstorage.node.diagnostics.status import NodeStatus, has_quorum, leader_of
-from raftstorage.ops.admin.members import call_leader
+from raftstorage.ops.admin.leader import call_leader
 from raftstorage.ops.admin.polling import StatusClient
 from raftstorage.ops.output.errors import CommandError
 from raftstorage.proto import admin_pb2 as pb

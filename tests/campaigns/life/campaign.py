@@ -25,7 +25,7 @@ from raftstorage.client.backup.keys import create_key_file
 from raftstorage.client.backup.locations import open_store
 from raftstorage.client.backup.set_index import SetIndex
 from raftstorage.node.engine.store.blob_files import SUFFIX as LINK_SUFFIX
-from raftstorage.ops.admin.members import call_leader
+from raftstorage.ops.admin.leader import call_leader
 from raftstorage.ops.certificates.authority import Authority
 from raftstorage.ops.output.errors import ClusterError, CommandError
 from raftstorage.proto.admin_pb2 import TransferLeaderRequest

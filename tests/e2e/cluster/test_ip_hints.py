@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 import ZODB
-from raftstorage.ops.admin import members
+from raftstorage.ops.admin.leader import call_leader
 from raftstorage.ops.local import free_ports
 from raftstorage.proto import admin_pb2 as pb
 from raftstorage.proto.transport import dialing
@@ -47,7 +47,7 @@ def test_commits_continue_when_only_nodes_with_outdated_names_remain(
         direct = [f"{ips[node]}:{ports[node]}" for node in ports]
         transfer = pb.TransferLeaderRequest(to_node=3)
         eventually(  # a transfer times out if the new node needs more than an election timeout to catch up
-            lambda: members.call_leader(direct, 60, "TransferLeader", transfer).leader_id == 3, "node 3 to lead"
+            lambda: call_leader(direct, 60, "TransferLeader", transfer).leader_id == 3, "node 3 to lead"
         )
         second.kill()
         with db.transaction() as connection:

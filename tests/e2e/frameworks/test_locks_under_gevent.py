@@ -52,14 +52,14 @@ second.close()
 #: Concurrent calls must share one loop thread, because all loops take asyncio's process-wide lock.
 CATALOG = """
 import asyncio
-from raftstorage.client.cluster.catalog import Catalog
+from raftstorage.client.cluster.catalog import Catalog, _CatalogCall
 
-loops, call = set(), Catalog._call_any_node
+loops, call = set(), _CatalogCall._try_nodes
 async def record_loop(*args, **more):
     loops.add(asyncio.get_running_loop())
     return await call(*args, **more)
 
-Catalog._call_any_node = record_loop
+_CatalogCall._try_nodes = record_loop
 catalog = Catalog(sys.argv[1])
 gevent.joinall([gevent.spawn(catalog.create, name) for name in "abc"], raise_error=True)
 print(len(catalog.list().databases), len(loops))

@@ -12,7 +12,7 @@ import pytest
 from raftstorage.client import ClientStorage
 from raftstorage.client import open as open_database
 from raftstorage.client.cluster.streams import replicas, session
-from raftstorage.ops.admin.members import call_leader
+from raftstorage.ops.admin.leader import call_leader
 from raftstorage.ops.local import free_ports
 from raftstorage.proto import admin_pb2
 

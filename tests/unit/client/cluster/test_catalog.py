@@ -5,7 +5,7 @@ from types import SimpleNamespace
 import grpc
 import pytest
 from raftstorage.client import AccessDenied, ClientDisconnected
-from raftstorage.client.cluster import catalog
+from raftstorage.client.cluster import admin_call, catalog
 from raftstorage.proto.transport.errors import NotSent
 
 ADDRESS = "127.0.0.1:1"
@@ -32,7 +32,7 @@ def test_a_timeout_reports_the_last_conclusive_failure(monkeypatch, attempts, er
         return None, {ADDRESS: failure}
 
     monkeypatch.setattr(catalog, "_connect", connect)
-    monkeypatch.setattr(catalog, "time", SimpleNamespace(monotonic=lambda: clock.now))
+    monkeypatch.setattr(admin_call, "time", SimpleNamespace(sleep=lambda _: None, monotonic=lambda: clock.now))
     with pytest.raises(error, match=f"{ADDRESS}: {reported.reason}"):
         catalog.Catalog(ADDRESS, False, timeout=10.0).list()
     assert next(remaining, None) is None

@@ -30,7 +30,8 @@ from raftstorage.client.cluster.streams.paths import PathSearch
 from raftstorage.client.errors import ClientDisconnected
 from raftstorage.client.routing import relays
 from raftstorage.node.rpc.server import Server
-from raftstorage.ops.admin import members
+from raftstorage.ops.admin import leader, members
+from raftstorage.ops.admin.leader import call_leader
 from raftstorage.ops.admin.polling import query_cluster
 from raftstorage.ops.admin.verify import verify
 from raftstorage.ops.output.errors import CommandError
@@ -59,7 +60,7 @@ def status(address, timeout):
 COMMANDS = {
     "status": status,
     "read": lambda address, timeout: members.list_members([address], timeout),
-    "change": lambda address, timeout: members.call_leader(
+    "change": lambda address, timeout: call_leader(
         [address], timeout, "TransferLeader", pb.TransferLeaderRequest(to_node=1)
     ),
     "catalog": lambda address, timeout: Catalog(address, timeout=timeout).create("shop", if_missing=True),
@@ -157,7 +158,7 @@ def test_a_command_against_a_failing_address(command, failing_port, counts, requ
 def test_a_command_against_a_slow_node(command, host, slow_port, counts, monkeypatch):
     # A busy machine could otherwise delay the node's first byte until the node counts as hung.
     monkeypatch.setattr("raftstorage.proto.transport.admin_channels.CONNECTION_OVERLAPS", (1, 0))
-    monkeypatch.setattr(members, "SILENT_NODE_SECONDS", SLOW_SECONDS / 4)
+    monkeypatch.setattr(leader, "SILENT_NODE_SECONDS", SLOW_SECONDS / 4)
     COMMANDS[command](f"{host}:{slow_port}", LONG_TIMEOUT)
     dials, calls = NEEDS[command]
     assert counts["handshakes"] <= counts[slow_port] <= 3 * dials * (1 if host == "127.0.0.1" else 2)  # IPv6, too
@@ -168,7 +169,7 @@ def test_a_command_against_a_slow_node(command, host, slow_port, counts, monkeyp
 
 
 def test_a_leader_that_is_slower_than_the_first_time_limit_gets_the_whole_timeout(slow_port, counts, monkeypatch):
-    monkeypatch.setattr(members, "FIRST_READ_SECONDS", SLOW_SECONDS / 2)
+    monkeypatch.setattr("raftstorage.client.cluster.admin_call.ATTEMPT_TIMEOUT_SECONDS", SLOW_SECONDS / 2)
     assert members.list_members([f"127.0.0.1:{slow_port}"], LONG_TIMEOUT).leader_id == 1
 
 

@@ -8,15 +8,14 @@ from pathlib import Path
 from types import SimpleNamespace
 from unittest import mock
 
-import grpc
 import pytest
+from raftstorage.node.raft.membership import MembershipError
 from raftstorage.node.replica.driver import Driver
 from raftstorage.node.service.admin.service import AdminService
 from raftstorage.ops.admin import members
 from raftstorage.ops.cli import app
 from raftstorage.ops.local import free_ports
 from raftstorage.ops.output.errors import CommandError
-from raftstorage.proto.transport.errors import rpc_error
 from typer.testing import CliRunner
 
 from tests.support.in_process import Nodes
@@ -61,12 +60,12 @@ def test_a_change_waits_until_a_new_leader_is_ready(tmp_path: Path, monkeypatch:
     assert readiness == []
 
 
-def test_a_refusal_that_quotes_another_new_leader_is_final(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The search for the leader and the call are mocks."""
+@pytest.mark.integration
+def test_a_refusal_that_quotes_another_new_leader_is_final(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The invitation is a mock."""
     reason = "127.0.0.1:2 refused to join: the leader is new and has not committed anything yet; try again"
-    send_change = mock.Mock(side_effect=[rpc_error(reason, grpc.StatusCode.FAILED_PRECONDITION), None])
-    monkeypatch.setattr(members, "_find_leader", lambda *_: ("127.0.0.1:1", 1))
-    monkeypatch.setattr(members, "_send_change", send_change)
+    invite = mock.AsyncMock(side_effect=[MembershipError(reason), None])
+    monkeypatch.setattr(AdminService, "_invite", invite)
     with pytest.raises(CommandError, match="refused to join"):
-        members.call_leader(["127.0.0.1:1"], 60.0, "ChangeMembers", None)
-    assert send_change.call_count == 1
+        members.change_members([nodes.addresses], 60.0, add="127.0.0.1:2")
+    assert invite.call_count == 1

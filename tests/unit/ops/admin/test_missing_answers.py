@@ -15,7 +15,7 @@ import ZODB
 from raftstorage.client import ClientStorage
 from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.node.rpc.server import Server
-from raftstorage.ops.admin import databases, members, polling
+from raftstorage.ops.admin import databases, leader, members, polling
 from raftstorage.ops.cli import app
 from raftstorage.ops.commands import browse
 from raftstorage.proto.transport import dialing
@@ -85,8 +85,8 @@ def test_browse_waits_for_a_slow_status_and_warns_without_one(shared_nodes, dela
 
 
 def test_verify_waits_for_the_leader_before_it_reports_a_missing_database(shared_nodes, monkeypatch):
-    find_leader, timeouts = members._find_leader, set()
-    monkeypatch.setattr(members, "_find_leader", lambda *args: timeouts.add(args[-1]) or find_leader(*args))
+    read, timeouts = leader._LeaderRead, set()
+    monkeypatch.setattr(leader, "_LeaderRead", lambda *args: timeouts.add(args[1]) or read(*args))
     status, output = run("verify", f"{shared_nodes.addresses}/absent")
     assert (status, "there is no database 'absent'" in output, timeouts) == (1, True, {SECONDS}), output
 
@@ -164,8 +164,8 @@ def test_status_denies_a_database_only_while_the_cluster_has_a_leader(tmp_path):
 
 def test_a_silent_leader_is_dialed_through_relays_as_soon_as_they_are_known(tmp_path, monkeypatch):
     """The direct dial would last for longer than the command's timeout."""
-    monkeypatch.setattr(members, "SILENT_NODE_SECONDS", SLOW_SECONDS)
-    monkeypatch.setattr(members, "_choose_read_seconds", lambda *_: SECONDS)
+    monkeypatch.setattr(leader, "SILENT_NODE_SECONDS", SLOW_SECONDS)
+    monkeypatch.setattr(leader._LeaderCall, "_choose_read_seconds", lambda *_: SECONDS)
     dial = dialing.dial
 
     def dial_behind_firewall(address):

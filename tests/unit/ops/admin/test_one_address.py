@@ -124,7 +124,7 @@ class MockAdmin(admin_pb2_grpc.AdminServicer):
 def test_commands_report_the_cluster_and_not_one_backend(
     seed: int, fault: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raftstorage.ops.admin.members.POLL_SECONDS", 0.01)
+    monkeypatch.setattr("raftstorage.ops.admin.leader.POLL_SECONDS", 0.01)
     monkeypatch.setattr("raftstorage.ops.admin.verify.RETRY_SECONDS", 0.01)
     with ExitStack() as stack:
         cluster = MockCluster(seed, fault, stack)

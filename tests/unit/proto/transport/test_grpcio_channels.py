@@ -14,7 +14,8 @@ import grpc.aio
 import pytest
 from cryptography.hazmat.primitives.asymmetric import ec, ed25519
 from raftstorage.node.rpc.server import Server
-from raftstorage.ops.admin import members
+from raftstorage.ops.admin.leader import call_leader
+from raftstorage.ops.admin.polling import StatusClient
 from raftstorage.ops.output.errors import CommandError
 from raftstorage.proto import admin_pb2 as pb
 from raftstorage.proto.transport import admin_channels, grpcio_channels, http2
@@ -203,21 +204,19 @@ def test_a_command_accepts_the_keys_that_a_session_accepts(tmp_path, key):
 
 def test_a_change_that_was_not_sent_is_sent_on_a_new_connection(shared_nodes, accepted, monkeypatch):
     """A proxy that reloads its configuration sends GOAWAY between the search for the leader and the change."""
-    send_change, attempts = members._send_change, []
+    send_change, attempts = StatusClient.call_connected, []
 
     def send_after_reload(client, leader, *args):
         if not attempts:
             shared_nodes.call(lambda: [(each.http2.send_goaway(), each.flush()) for each in accepted])
             while client._channels[leader].is_open():  # until grpcio has seen the GOAWAY
                 with suppress(grpc.aio.AioRpcError):
-                    client.call_connected(leader, "Members", pb.MembersRequest(), 60)
+                    send_change(client, leader, "Members", pb.MembersRequest(), 60)
         attempts.append(leader)
         return send_change(client, leader, *args)
 
-    monkeypatch.setattr(members, "_send_change", send_after_reload)
-    reply = members.call_leader(
-        [shared_nodes.addresses], 60, "TransferLeader", pb.TransferLeaderRequest(to_node=1)
-    )
+    monkeypatch.setattr(StatusClient, "call_connected", send_after_reload)
+    reply = call_leader([shared_nodes.addresses], 60, "TransferLeader", pb.TransferLeaderRequest(to_node=1))
     assert (type(reply), len(attempts)) == (pb.TransferLeaderReply, 2)
 
 
@@ -254,7 +253,7 @@ def test_a_change_is_repeated_only_if_a_goaway_excludes_it(
 
     monkeypatch.setattr(Server, "start_call", intercept)
     with nullcontext() if is_repeated else pytest.raises(CommandError, match="check `raftstorage member list`"):
-        members.call_leader([shared_nodes.addresses], 60, "TransferLeader", pb.TransferLeaderRequest(to_node=1))
+        call_leader([shared_nodes.addresses], 60, "TransferLeader", pb.TransferLeaderRequest(to_node=1))
     assert len(copies) == (3 if is_repeated else 1)
 
 

@@ -1,0 +1,217 @@
+"""Finds the leader, and calls its Admin service."""
+
+from __future__ import annotations
+
+from abc import abstractmethod
+from collections.abc import Container, Sequence
+from functools import partial
+from typing import Any
+
+import grpc
+import grpc.aio
+from raftstorage.client.cluster.admin_call import AdminCall, FailedRound
+from raftstorage.node.diagnostics.status import NodeStatus, group_by_cluster, leader_of
+from raftstorage.ops.admin.polling import MAX_RESAMPLES, StatusClient, find_unqueried_members
+from raftstorage.ops.output.errors import CommandError
+from raftstorage.proto import admin_pb2 as pb
+from raftstorage.proto.transport.admin_channels import WRONG_NODE
+from raftstorage.proto.transport.errors import NotSent
+
+#: The first pause between two searches for the leader.
+POLL_SECONDS = 0.2
+#: How long a search waits for silent nodes before it continues with the others.
+SILENT_NODE_SECONDS = 2.0
+_RETRYABLE_CODES = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED)
+#: Part of a follower's refusal of a change, in all releases.
+_NOT_LEADER = "is not the leader"
+#: Starts the refusal by a leader that has won its election, but has yet to commit an entry of its own term.
+_NEW_LEADER = "the leader is new"
+#: gRPC status codes that mean the request was rejected and nothing was changed.
+REJECTION_CODES = frozenset(
+    {
+        grpc.StatusCode.FAILED_PRECONDITION,
+        grpc.StatusCode.NOT_FOUND,
+        grpc.StatusCode.INVALID_ARGUMENT,
+        grpc.StatusCode.UNIMPLEMENTED,
+        grpc.StatusCode.PERMISSION_DENIED,
+    }
+)
+
+
+class NoLeader(CommandError):
+    """No leader was found through the given addresses."""
+
+
+class NotFound(CommandError):
+    """The leader does not know the member or the database that a request names. `details` are its words."""
+
+    def __init__(self, details: str | None) -> None:
+        super().__init__(f"refused: {details}")
+        self.details = details
+
+
+def call_leader(
+    addresses: Sequence[str], timeout: float, method: str, request: Any, *, read_only: bool = False
+) -> Any:
+    """Call a method of the leader's Admin service, and return the response.
+
+    Raises CommandError if the leader rejects the request or does not respond.
+
+    A `read_only` call follows a read barrier, so that a deposed leader cannot answer it. It is retried on the next
+    leader until `timeout` seconds have passed. A change is repeated only if it was not sent, or if the leader was
+    too new to accept it. Otherwise it may already have been applied and then reverted by another operator.
+    """
+    return (_LeaderRead if read_only else _LeaderChange)(addresses, timeout, method, request).run()
+
+
+class _LeaderCall(AdminCall[Any]):
+    """Queries all given nodes in each round, so that a mix of clusters is noticed, and calls only the leader."""
+
+    def __init__(self, addresses: Sequence[str], timeout: float, method: str, request: Any) -> None:
+        super().__init__(timeout, POLL_SECONDS)
+        self._method, self._request = method, request
+        self._client = StatusClient(addresses, poll_seconds=SILENT_NODE_SECONDS)
+        self._min_seconds = max(min(timeout, SILENT_NODE_SECONDS), POLL_SECONDS)
+        self._has_leader = False
+
+    def run(self) -> Any:
+        with self._client:
+            return super().run()
+
+    def _try_round(self) -> Any:
+        self._has_leader = False
+        given = self._client.query(self._choose_read_seconds())
+        _require_one_cluster(given)
+        statuses = given + self._query_members(
+            find_unqueried_members(given, leaders=True), group_by_cluster(given)
+        )
+        if (leader := leader_of(statuses)) is None or leader.reply is None:
+            self._client.disconnect([each.address for each in statuses])
+            return FailedRound(
+                "; ".join(f"{each.address}: {each.error or _describe_known_leader(each)}" for each in statuses),
+                is_denied=all(each.denied for each in given),
+                needs_pause=not any(each.is_pending for each in statuses),
+            )
+        self._has_leader = True
+        result = self._call(leader.address, leader.reply)
+        self._client.close()  # another round needs new connections
+        return result
+
+    def _query_members(self, addresses: Sequence[str], clusters: Container[str]) -> list[NodeStatus]:
+        """Query addresses that the nodes of `clusters` have reported."""
+        statuses = self._client.query(self._choose_read_seconds(), addresses)
+        return [_reject_stranger(self._client, each, clusters) for each in statuses]
+
+    def _choose_read_seconds(self) -> float:
+        return self._choose_attempt_seconds(self._min_seconds)
+
+    def _create_error(self, last: FailedRound) -> Exception:
+        if last.is_denied:
+            return CommandError(f"all nodes denied access ({last.reasons})", 2)
+        return (
+            CommandError(last.reasons) if self._has_leader else NoLeader(f"no leader was found ({last.reasons})")
+        )
+
+    @abstractmethod
+    def _call(self, address: str, leader: pb.StatusReply) -> Any:
+        """Call the node that has just called itself the leader. Returns the response, or a FailedRound."""
+
+
+class _LeaderRead(_LeaderCall):
+    def _call(self, address: str, leader: pb.StatusReply) -> Any:
+        seconds = self._choose_read_seconds()
+        try:
+            return _read_after_barrier(self._client, address, leader.node_id, self._method, self._request, seconds)
+        except grpc.aio.AioRpcError as error:
+            return _require_retryable(address, error)
+
+
+class _LeaderChange(_LeaderCall):
+    def _call(self, address: str, leader: pb.StatusReply) -> Any:
+        try:
+            return _send_change(self._client, address, self._method, self._request, self._timeout)
+        except grpc.aio.AioRpcError as error:
+            if isinstance(error, NotSent) or error.code() in REJECTION_CODES:
+                return _require_retryable(address, error)
+            reason = _describe_failure(address, error)
+        raise CommandError(f"{reason}; check `raftstorage member list` before retrying")
+
+
+def _require_retryable(address: str, error: grpc.aio.AioRpcError) -> FailedRound:
+    """Return the failure of a call that has changed nothing. Raises CommandError if no retry can help."""
+    if error.code() is grpc.StatusCode.NOT_FOUND:
+        raise NotFound(error.details())
+    if error.code() not in _RETRYABLE_CODES and not (error.details() or "").startswith(_NEW_LEADER):
+        raise CommandError(_describe_failure(address, error))
+    return FailedRound(_describe_failure(address, error))
+
+
+def _describe_failure(address: str, error: grpc.aio.AioRpcError) -> str:
+    prefix = "refused" if error.code() in REJECTION_CODES else f"{address}: {error.code().name}"
+    return f"{prefix}: {error.details()}"
+
+
+def _reject_stranger(client: StatusClient, status: NodeStatus, clusters: Container[str]) -> NodeStatus:
+    """Return `status`, or an error if the node that responded at a member's address is not that member."""
+    reply = status.reply
+    if reply is None or (reply.cluster_id in clusters and status.address not in client.misdirected):
+        return status
+    return NodeStatus(status.address, None, f"the member's address {WRONG_NODE}")
+
+
+def _describe_known_leader(status: NodeStatus) -> str:
+    leader = status.reply.leader_id if status.reply is not None else 0
+    return f"follows node {leader}" if leader else "has no leader"
+
+
+def _require_one_cluster(statuses: Sequence[NodeStatus]) -> None:
+    """Raise CommandError if the nodes belong to different clusters, rather than guess which cluster was meant."""
+    found = group_by_cluster(statuses)
+    if len(found) > 1:
+        description = "; ".join(f"cluster {cluster} at {', '.join(where)}" for cluster, where in found.items())
+        raise CommandError(
+            f"the nodes belong to {len(found)} clusters ({description}): give the addresses of only one cluster", 2
+        )
+
+
+def _send_change(client: StatusClient, leader: str, method: str, request: Any, timeout: float) -> Any:
+    """Send a change. If a follower refuses it, send it again, because a gRPC proxy chooses a backend per call."""
+    for _ in range(MAX_RESAMPLES):
+        try:
+            return client.call_connected(leader, method, request, timeout)
+        except grpc.aio.AioRpcError as error:
+            if error.code() not in REJECTION_CODES or _NOT_LEADER not in (error.details() or ""):
+                raise
+    return client.call_connected(leader, method, request, timeout)
+
+
+def _read_after_barrier(
+    client: StatusClient, leader: str, leader_id: int, method: str, request: Any, seconds: float
+) -> Any:
+    """Call a method once a majority has confirmed that the leader has every commit. Raises AioRpcError."""
+
+    def is_from_leader(reply: Any) -> bool:
+        return bool(reply.node_id == leader_id)
+
+    try:
+        client.read_connected(leader, "Databases", pb.DatabasesRequest(read_barrier=True), seconds, is_from_leader)
+    except grpc.aio.AioRpcError as error:
+        if error.code() not in REJECTION_CODES:  # a release without named databases does not have this call
+            raise
+    if method != "Members":
+        return client.read_connected(leader, method, request, seconds, is_from_leader)
+    # A MembersReply does not identify its sender, and a gRPC proxy may send the call to a lagging follower.
+    status = client.read_connected(leader, "Status", pb.StatusRequest(), seconds, is_from_leader)
+    return client.read_connected(leader, method, request, seconds, partial(_has_same_members, status))
+
+
+def _has_same_members(leader: pb.StatusReply, reply: pb.MembersReply) -> bool:
+    """Return whether `reply` lists the membership that the leader's status shows."""
+    peers = {(each.node_id, each.address, each.member_role) for each in leader.peers if each.member_role}
+    others = {(each.node_id, each.address, each.role) for each in reply.members if each.node_id != leader.node_id}
+    return (reply.leader_id, reply.joint, reply.level, others) == (
+        leader.node_id,
+        leader.joint,
+        leader.level,
+        peers,
+    )
