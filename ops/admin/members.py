@@ -40,14 +40,13 @@ def remove_by_address(addresses: Sequence[str], timeout: float, leaving: Sequenc
     """
     deadline = time.monotonic() + timeout
     while True:
-        left = max(POLL_SECONDS, deadline - time.monotonic())
         try:
-            reply = list_members(addresses, left)
+            reply = list_members(addresses, max(POLL_SECONDS, deadline - time.monotonic()))
             node = next((each.node_id for each in reply.members if each.address in leaving), 0)
             if not node and not reply.joint:
                 return reply
             if node:
-                change_members(addresses, left, remove=node)
+                change_members(addresses, max(POLL_SECONDS, deadline - time.monotonic()), remove=node)
                 continue
         except CommandError as error:
             # Exit code 2 means an invalid argument, which a retry cannot fix.

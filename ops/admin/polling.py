@@ -124,12 +124,31 @@ class StatusClient:
             self._runner = self._runner or asyncio.Runner(loop_factory=asyncio.new_event_loop)
             return run_blocking(work, self._runner)
 
-    def call_connected(self, address: str, method: str, request: Any, timeout: float) -> Any:
+    def call_connected(
+        self, address: str, method: str, request: Any, timeout: float, watch: tuple[float, Callable[[], None]]
+    ) -> Any:
         """Call an Admin method once, on the node that has answered the last query of `address`.
+
+        `watch` is an interval, and a function that is called at that interval until the node responds. The
+        function may query other nodes, and abandons the call by raising grpc.aio.AioRpcError.
 
         Raises grpc.aio.AioRpcError.
         """
-        return self._run(getattr(self._channels[address].stub, method)(request, timeout=timeout))
+
+        async def start() -> None:
+            work = getattr(self._channels[address].stub, method)(request, timeout=timeout)
+            self._calls[address] = asyncio.create_task(work)
+
+        self._run(start())
+        call, (interval, check) = self._calls[address], watch
+        while not self._run(asyncio.wait([call], timeout=interval))[0]:
+            try:
+                check()
+            except grpc.aio.AioRpcError:
+                if not call.done():
+                    self._run(self._cancel_calls([address]))
+                    raise
+        return self._calls.pop(address).result()
 
     def read_connected(
         self, address: str, method: str, request: Any, timeout: float, accepts: Callable[[Any], bool]

@@ -8,7 +8,7 @@ import socket
 import struct
 import subprocess
 import sys
-from contextlib import AsyncExitStack, closing, nullcontext, suppress
+from contextlib import AsyncExitStack, closing, suppress
 
 import grpc.aio
 import pytest
@@ -211,7 +211,7 @@ def test_a_change_that_was_not_sent_is_sent_on_a_new_connection(shared_nodes, ac
             shared_nodes.call(lambda: [(each.http2.send_goaway(), each.flush()) for each in accepted])
             while client._channels[leader].is_open():  # until grpcio has seen the GOAWAY
                 with suppress(grpc.aio.AioRpcError):
-                    send_change(client, leader, "Members", pb.MembersRequest(), 60)
+                    send_change(client, leader, "Members", pb.MembersRequest(), *args[2:])
         attempts.append(leader)
         return send_change(client, leader, *args)
 
@@ -252,8 +252,8 @@ def test_a_change_is_repeated_only_if_a_goaway_excludes_it(
         return start_call(server, connection, stream, headers, peer)
 
     monkeypatch.setattr(Server, "start_call", intercept)
-    with nullcontext() if is_repeated else pytest.raises(CommandError, match="check `raftstorage member list`"):
-        call_leader([shared_nodes.addresses], 60, "TransferLeader", pb.TransferLeaderRequest(to_node=1))
+    with pytest.raises(CommandError, match="not a voter" if is_repeated else "check `raftstorage member list`"):
+        call_leader([shared_nodes.addresses], 60, "TransferLeader", pb.TransferLeaderRequest(to_node=2))
     assert len(copies) == (3 if is_repeated else 1)
 
 
