@@ -15,6 +15,9 @@ if TYPE_CHECKING:
 
 #: Whether a cluster is the primary site, a secondary site or fenced, and how far it has replicated.
 SiteRole = Standing
+#: The problem that a backup reports while its database is being filled. The secondary site stores this text, which
+#: shows later replicators that the site has inherited the state.
+UNFINISHED_COPY = "an import or restore into the database had not finished when it was last backed up"
 
 
 def get_readable_from(message: SiteRole | Reached | Followed) -> bytes:

@@ -12,6 +12,7 @@ from raftstorage.node.service.database_names import Selection, select_database
 from raftstorage.node.service.initial_restore import find_restore_refusal
 from raftstorage.node.service.session import ClientSession
 from raftstorage.node.service.settings import ServiceSettings
+from raftstorage.node.service.site_redaction import redact_site_role
 from raftstorage.node.service.validation import check_compatible
 from raftstorage.node.transactions.errors import failure
 from raftstorage.proto import BLOB_CHUNK_BYTES, LARGE_CHUNK_BYTES, MAX_CARRIED_BYTES
@@ -47,14 +48,17 @@ def timeline_id(database_id: bytes, cluster_timeline: str) -> str:
     return hashlib.sha256(database_id + cluster_timeline.encode()).hexdigest()[:32]
 
 
-def leader_message(driver: DatabaseDriver, level: int, committed: Membership, database_id: bytes) -> pb.Leader:
+def leader_message(
+    driver: DatabaseDriver, level: int, committed: Membership, database_id: bytes, *, is_tenant: bool
+) -> pb.Leader:
     """Build the message that describes the leader and the members, as this node knows them.
 
     `level` is the feature level that the log may use. `committed` is the committed membership, which supplies the
-    timeline id. `database_id` is empty for the default database.
+    timeline id. `database_id` is empty for the default database. `is_tenant` describes the recipient.
     """
     membership = driver.membership
-    leader, site_role = membership.member(driver.leader), driver.engine.site_role
+    leader = membership.member(driver.leader)
+    site_role = redact_site_role(driver.engine.site_role, is_tenant=is_tenant)
     return pb.Leader(
         term=driver.term,
         node_id=driver.leader,

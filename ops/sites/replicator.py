@@ -35,12 +35,18 @@ from raftstorage.ops.sites.fencing import (
     is_fenced_for,
     require_switchover_source,
 )
-from raftstorage.ops.sites.sources import UNFINISHED_COPY, ClusterSource, Source, TransactionBatch
+from raftstorage.ops.sites.sources import ClusterSource, Source, TransactionBatch
 from raftstorage.proto import EPOCHS_LEVEL, LINEAGE_LEVEL, MAX_SITE_ERROR_CHARS, SOURCE_SWITCH_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.databases import is_default_name
 from raftstorage.proto.epochs import NO_POSITION, Ancestry, Position, compare_epochs
-from raftstorage.proto.site_role import SiteRole, encode_progress, get_readable_from, get_replication_error
+from raftstorage.proto.site_role import (
+    UNFINISHED_COPY,
+    SiteRole,
+    encode_progress,
+    get_readable_from,
+    get_replication_error,
+)
 from raftstorage.proto.sites import SITE_SUBSCRIBER_PREFIX, is_backup
 from raftstorage.proto.tids import Z64, format_tid_time
 from raftstorage.proto.util.text import sanitize_text

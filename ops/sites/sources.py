@@ -44,7 +44,7 @@ from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.databases import is_default_name
 from raftstorage.proto.epochs import NO_POSITION, Ancestry, Position, compare
 from raftstorage.proto.periods import Periods
-from raftstorage.proto.site_role import SiteRole
+from raftstorage.proto.site_role import UNFINISHED_COPY, SiteRole
 from raftstorage.proto.sites import BACKUP_PREFIX
 from raftstorage.proto.tids import Z64, next_tid
 
@@ -54,9 +54,6 @@ TEST_RESTORE_REPORT_SECONDS = 86_400.0
 #: Upper limit when counting the transactions that have not been replicated yet.
 MAX_TRACKED_LAG_TRANSACTIONS = 1_000_000
 
-#: The problem that a backup reports while its database is being filled. The secondary site stores this text, which
-#: shows later replicators that the site has inherited the state.
-UNFINISHED_COPY = "an import or restore into the database had not finished when it was last backed up"
 
 _DIVERGED = (
     "Replicate into an empty cluster instead, and keep this cluster until you have recovered the data that "

@@ -27,6 +27,7 @@ from raftstorage.proto import (
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.oids import skip_oids
 from raftstorage.proto.site_role import SiteRole, get_readable_from, get_replication_error
+from raftstorage.proto.sites import is_backup
 
 #: Maximum length of a site's address list, in characters.
 MAX_SITE_ADDRESS_LENGTH = 1000
@@ -159,7 +160,8 @@ class SiteRules:
         if request.expected_last_tid not in (b"", self._state.last_tid) and self._state.supports_level(
             SOURCE_SWITCH_LEVEL
         ):
-            return f"cannot switch the source while {role.site} still delivers transactions: stop its follower"
+            source = _describe_source(role)
+            return f"cannot switch the source while {source} still delivers transactions: stop its follower"
         if not role.following and not role.stopped and self._state.last_tid != Z64:
             return "the cluster has transactions of its own: only an empty cluster can become a secondary site"
         if role.stopped and self._state.last_tid > role.common:
@@ -228,7 +230,7 @@ class SiteRules:
         elif role.stopped and request.takeover == role.takeover:
             return ""
         elif role.following:
-            return f"cannot fence the cluster: it is a secondary site of {role.site}"
+            return f"cannot fence the cluster: it is a secondary site of {_describe_source(role)}"
         elif request.takeover == role.takeover:
             return "stale fence request: the cluster was reopened for writes after this takeover"
         elif self._state.is_filling and not request.common:  # the other site could not be promoted
@@ -279,3 +281,8 @@ class SiteRules:
         if event.number or not self._state.supports_level(LINEAGE_LEVEL):
             return event.number > self._state.site_role.packs
         return event.after == self._state.last_tid
+
+
+def _describe_source(role: SiteRole) -> str:
+    """Name a secondary site's source in a rejection. Tenants get it too, so it omits a backup's location."""
+    return "a backup" if is_backup(role.site) else role.site

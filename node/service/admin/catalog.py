@@ -112,7 +112,7 @@ class CatalogAdmin:
             packed=packing.tid,
             pack_wanted=packing.wanted,
             copies=subscriber_statuses(engine, packing, caller),
-            followed=site_status(engine),
+            followed=site_status(engine, is_tenant=caller.is_scoped),
             filled_to=engine.filled_tid,
             holds_writers=service is not None and service.holds_writers,
             held_jobs=() if service is None else service.list_held_jobs(caller),

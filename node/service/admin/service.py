@@ -177,7 +177,7 @@ class AdminService(admin_pb2_grpc.AdminServicer):
             planned_starts=self._sources.starts().planned,
             certificate=self._sources.certificate(),
             copies=subscriber_statuses(engine, packing, caller),
-            followed=site_status(engine),
+            followed=site_status(engine, is_tenant=caller.is_scoped),
             filled_to=engine.filled_tid,
             pack_wanted=packing.wanted,
             upkeep=None if caller.is_scoped else self._sources.upkeep(),

@@ -37,8 +37,8 @@ from raftstorage.proto import storage_pb2 as pb
 class AdmissionControl:
     """Rejects client writes while the leader is overloaded or low on disk space. Use it from the event loop.
 
-    `disk_state()` returns whether there is enough free disk space for writes. `leader()` returns the Leader
-    message to send to clients. The databases of a node share `budgets`, `bounds` and the log's drain `rate`.
+    `disk_state()` returns whether there is enough free disk space for writes. `leader(is_tenant)` returns the
+    Leader message for a client. The databases of a node share `budgets`, `bounds` and the log's drain `rate`.
     """
 
     def __init__(
@@ -49,7 +49,7 @@ class AdmissionControl:
         bounds: AdmissionLimits,
         disk_state: Callable[[], SpaceLevel],
         metrics: NodeMetrics,
-        leader: Callable[[], pb.Leader],
+        leader: Callable[[bool], pb.Leader],
         budgets: Budgets,
         rate: DrainRate,
         is_cluster_full: Callable[[], bool],

@@ -19,6 +19,7 @@ from raftstorage.node.replica.database import DatabaseDriver
 from raftstorage.node.rpc.auth import Caller
 from raftstorage.node.service.responses import Responder
 from raftstorage.node.service.session import ClientSession
+from raftstorage.node.service.site_redaction import mark_tenant_error, redact_site_role
 from raftstorage.node.service.validation import MAX_TIME_MS, invalid, unsupported
 from raftstorage.node.service.writes.admission import AdmissionControl
 from raftstorage.node.service.writes.delays import measure_pack_delay
@@ -71,9 +72,9 @@ def subscriber_statuses(engine: Engine, packing: pb.PackState, caller: Caller) -
     ]
 
 
-def site_status(engine: Engine) -> Followed | None:
+def site_status(engine: Engine, *, is_tenant: bool) -> Followed | None:
     """Return this site's replication state for a status response, or None if there is no other site to report."""
-    site_role = engine.site_role
+    site_role = redact_site_role(engine.site_role, is_tenant=is_tenant)
     if not site_role.site:
         return None
     return Followed(  # proto/site_role.py explains the protocol's field names
@@ -181,6 +182,8 @@ class SubscriptionHandlers:
             responder(self._site_role_event(tenant))
         elif not self._admission.reject_write(responder, WriteKind.VOTED):
             command = pb.StandCommand(stand=request, stamp=self._stamp())
+            if tenant:
+                mark_tenant_error(command.stand)
             if self._level() >= SITE_TENANT_LEVEL:
                 command.tenant = tenant
             self._propose(pb.Command(stand=command), responder, partial(self._site_role_event, tenant))
@@ -255,8 +258,9 @@ class SubscriptionHandlers:
     def _subscriptions_event(self, caller: Caller) -> pb.Event:
         engine = self._driver.engine
         found = [redact(each, caller) for each in engine.subscriptions.by_name.values()]
+        role = redact_site_role(engine.site_role, is_tenant=caller.is_scoped)
         # `standing` is the protocol's name for the site role.
-        reply = pb.Subscriptions(subscriptions=found, clock=self._stamp(), standing=engine.site_role)
+        reply = pb.Subscriptions(subscriptions=found, clock=self._stamp(), standing=role)
         for each in reply.subscriptions:
             each.ClearField("owner")  # the names of other callers are not for tenants
         return pb.Event(subscriptions=reply)
@@ -265,7 +269,8 @@ class SubscriptionHandlers:
         return pb.Event(pack=self._driver.engine.packs.pack_state())
 
     def _site_role_event(self, tenant: str) -> pb.Event:
-        event = pb.Event(standing=self._driver.engine.site_role)  # the protocol's name for the site role
+        role = redact_site_role(self._driver.engine.site_role, is_tenant=bool(tenant))
+        event = pb.Event(standing=role)  # the protocol's name for the site role
         if tenant and event.standing.tenant == tenant:
             event.standing.tenant = ""
         return event

@@ -1,0 +1,38 @@
+"""Hides from tenants the backup location and the replication errors that an operator has stored in a site role.
+
+Every site role that a node sends passes through `redact_site_role`. Another cluster's addresses stay visible,
+because a tenant must write there.
+"""
+
+from __future__ import annotations
+
+from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.site_role import UNFINISHED_COPY, SiteRole
+from raftstorage.proto.sites import BACKUP_PREFIX, is_backup
+
+#: Clients recognize this as a backup, which may lag more than a cluster, but no store has this scheme.
+HIDDEN_BACKUP = f"{BACKUP_PREFIX}hidden://by-the-operator"
+HIDDEN_ERROR = "the operator can see the reason"
+#: Records who reported an error. `SiteRole.tenant` does not, because an error outlasts a change of the source.
+_TENANT_ERROR_PREFIX = "a tenant's follower reports: "
+#: Replicators compare the error with these texts, which name no location.
+_FIXED_ERRORS = ("", UNFINISHED_COPY)
+
+
+def redact_site_role(role: SiteRole, *, is_tenant: bool) -> SiteRole:
+    """Return a site role as a caller may see it. An error may name a location or another database."""
+    if not is_tenant:
+        return role
+    shown = SiteRole()
+    shown.CopyFrom(role)
+    if is_backup(role.site) and not role.tenant:
+        shown.site = HIDDEN_BACKUP
+    if role.trouble not in _FIXED_ERRORS and not role.trouble.startswith(_TENANT_ERROR_PREFIX):
+        shown.trouble = HIDDEN_ERROR
+    return shown
+
+
+def mark_tenant_error(request: pb.Stand) -> None:
+    """Mark the replication error in a tenant's request, so that the tenant can see the error later."""
+    if request.reached.trouble not in _FIXED_ERRORS:
+        request.reached.trouble = _TENANT_ERROR_PREFIX + request.reached.trouble
