@@ -61,8 +61,10 @@ OUTCOMES = {
     "apply lose_later fail": ((0, 2), None, None),
     "elect apply become_stranger fail": ((2, 1), (2, 1), (2, 1)),
 }
+#: CI runs these commands against all outcomes, and all commands against these outcomes.
+SAMPLED = {"member demote 3", "transfer-leader", "elect fail", "apply fail"}
 TABLE = [
-    (command, script, expected)
+    pytest.param(command, script, expected, marks=() if SAMPLED & {command, script} else pytest.mark.thorough)
     for script, row in OUTCOMES.items()
     for commands, expected in zip((CHANGES, ["transfer-leader --to 3"], ["transfer-leader"]), row, strict=True)
     for command in commands
