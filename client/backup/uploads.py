@@ -63,20 +63,21 @@ class PendingUploads:
     def require_protection(self, latest: Manifest, list_digests: Callable[[], Iterable[bytes]]) -> None:
         """Raise Unavailable if a prune may have deleted a blob of the segment that is about to follow `latest`.
 
-        The segment's own existence does not rule that out, because the segment is newer than its blobs.
+        The segment's own existence does not rule that out, because the segment is newer than its blobs. A prune
+        can delete even a new upload that has replaced an obsolete blob, but it then publishes a manifest.
         """
-        if self._has_reused:
-            is_safe = latest == self._manifest and self._is_recent()
-        elif self._is_recent():
+        if latest == self._manifest and self._is_recent():
             is_safe = True
+        elif self._has_reused:
+            is_safe = False
         else:  # a very large blob takes this long in every attempt, so the age alone must not fail the segment
             with RequestWindow() as window:
                 is_safe = all(exists for _, exists in window.map(self._exists, list_digests()))
         if not is_safe:
             self._digests = set()
             raise Unavailable(
-                f"{self._store.name}: a new segment was not published, because it was delayed, and a prune may "
-                "have deleted its blobs. Run the backup again"
+                f"{self._store.name}: a new segment was not published, because a prune may have "
+                "deleted its blobs. Run the backup again"
             )
 
     def _exists(self, digest: bytes) -> bool:

@@ -8,7 +8,8 @@ Deletions of one kind of file overlap, because any subset of the obsolete files 
 
 - A deletion starts only after the files that replace it were read (see `Verifier`).
 - All deletions of one kind end before the next kind begins (see `ObsoleteFiles`).
-- The check that no run has uploaded a blob again comes directly before that blob's deletion.
+- The check that no run has uploaded a blob again comes directly before that blob's deletion. The two are not
+  atomic, so a new manifest and a second check follow (see `_check_deleted_blobs`).
 
 A store that refuses deletions accumulates millions of files. Listings are therefore streamed, and end at the
 refusals.
@@ -19,17 +20,19 @@ from __future__ import annotations
 import heapq
 import logging
 import re
+import threading
 import time
 from bisect import bisect_left
 from collections import deque
-from collections.abc import Iterable, Iterator, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from itertools import chain, islice
 from typing import NamedTuple
 
 from raftstorage.client.backup.archive import Archive
 from raftstorage.client.backup.cuts import CutFiles
+from raftstorage.client.backup.external_sort import ExternalSorter
 from raftstorage.client.backup.manifest import (
     BLOBS,
     SEGMENTS,
@@ -66,6 +69,8 @@ MAX_HELD_FILES = 10_000
 MAX_SEARCHED_MANIFESTS = 500
 #: A cleanup relies for this long on an earlier cleanup's verification of a segment.
 VERIFICATION_LIFETIME_SECONDS = 6 * 3600.0
+#: A blob is left to a later prune if the check before its deletion took longer, because the result is stale.
+MAX_BLOB_CHECK_SECONDS = 30.0
 
 _SEGMENT = re.compile(rf"{SEGMENTS}([0-9a-f]{{16}})-[0-9a-f]{{8}}\.zst")
 _BLOB = re.compile(rf"{BLOBS}([0-9a-f]{{2}})/\1[0-9a-f]{{62}}")
@@ -134,7 +139,8 @@ def delete_files(
     written the files and has not published them, so that they replace nothing.
 
     Raises:
-        BackupError: A replacement is missing, corrupt or unreadable. `BackupError.file` is its name.
+        BackupError: A replacement is missing, corrupt or unreadable, or another run needs a deleted blob.
+            `BackupError.file` is that file's name.
     """
     manifest_file = archive.store.stat(archive.manifest.file_name)
     published_at = manifest_file.time if manifest_file else 0.0
@@ -156,7 +162,7 @@ def delete_files(
     def delete(file: File) -> Refused | None:
         try:
             if are_own or not _may_be_in_use(archive, file, published_at):
-                archive.store.remove(file.name)
+                remove(file.name)
         except Refused as error:
             return error
         return None
@@ -165,7 +171,7 @@ def delete_files(
         remaining, refusals, has_deleted = iter(same_kind), 0, False
         if (first := next(remaining, None)) is None:
             continue
-        with RequestWindow() as window:
+        with _track_deletions(archive) as remove, RequestWindow() as window:
             deletions = window.map(delete, verify_replacements(chain([first], remaining)))
             with count_items(f"deleting {kind}", "files", deletions) as results:
                 for _, error in results:
@@ -182,6 +188,58 @@ def delete_files(
         )
         with suppress(Refused):  # the store may be read-only
             archive.publish(lambda old: replace(old, refused=time.time()))
+
+
+@contextmanager
+def _track_deletions(archive: Archive) -> Iterator[Callable[[str], None]]:
+    """Yield a thread-safe function that deletes a file. Then check the deleted blobs, also after an error."""
+    deleted, lock = ExternalSorter(len(blob_name(bytes(32)))), threading.Lock()
+
+    def remove(name: str) -> None:
+        is_refused = False  # after any other error, the file may be gone
+        try:
+            archive.store.remove(name)
+        except Refused:
+            is_refused = True
+            raise
+        finally:
+            if not is_refused and _BLOB.fullmatch(name):
+                with lock:
+                    deleted.add(name.encode())
+                    deleted.spill_if_full()
+
+    try:
+        yield remove
+    except Exception:  # an interrupt does not wait for the store
+        _check_deleted_blobs(archive, deleted)
+        raise
+    _check_deleted_blobs(archive, deleted)
+
+
+def _check_deleted_blobs(archive: Archive, deleted: ExternalSorter) -> None:
+    """Raise Missing if another run has saved one of the `deleted` blobs between its check and its deletion.
+
+    A new manifest orders the two runs. The segments that precede that manifest are checked here. A run that
+    publishes a segment later finds the manifest, and checks its own blobs (`PendingUploads.require_protection`).
+    """
+    if not len(deleted):
+        return
+    known = set(archive.manifest.parts)
+    try:
+        archive.publish(lambda old: old)
+    finally:
+        new = set(archive.manifest.parts) - known
+        names = map(bytes.decode, deleted)
+        name: str | None = ""
+        for needed in map(blob_name, heapq.merge(*(_blob_digests(archive, part) for part in new))):
+            while name is not None and name < needed:
+                name = next(names, None)
+            if name == needed and archive.store.stat(needed) is None:
+                raise Missing(
+                    f"{archive.store.name}/{needed} was deleted as obsolete just after another run had saved it "
+                    "again",
+                    file=needed,
+                )
 
 
 def _first_dependent_tid(file: File) -> bytes:
@@ -205,8 +263,10 @@ def _may_be_in_use(archive: Archive, file: File, published_at: float) -> bool:
     if file.name.startswith(SEGMENTS):
         return False
     # A blob is named by its content, so a run may have uploaded it again since the listing. A 404 may be wrong.
+    begun = time.time()  # the monotonic clock stops while the machine is suspended
     current = archive.store.stat(file.name)
-    return current is None or current.time > file.time + 1  # stores round to seconds
+    is_stale = abs(time.time() - begun) > MAX_BLOB_CHECK_SECONDS
+    return is_stale or current is None or current.time > file.time + 1  # stores round to seconds
 
 
 def is_deletion_refused(archive: Archive) -> bool:

@@ -7,18 +7,22 @@ It shares no code with the cleanup. `--thorough` runs more histories, and `--see
 import hashlib
 import json
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
-from itertools import pairwise
+from itertools import pairwise, product
+from threading import Event
 
 import pytest
 from raftstorage.client import open as open_database
 from raftstorage.client.backup.archive import Archive
 from raftstorage.client.backup.locations import open_store
-from raftstorage.client.backup.stores import DAMAGE_ERRORS
+from raftstorage.client.backup.stores import DAMAGE_ERRORS, Unavailable
 from raftstorage.ops.backups import cleanup, compaction
+from raftstorage.ops.backups.job import start_backup_job
 from raftstorage.ops.backups.prune import Retention, prune
 from raftstorage.ops.backups.verify import verify
 from raftstorage.ops.backups.writer import back_up
+from ZODB.blob import Blob
 
 from tests.support.mock_bucket import Bucket, serve_bucket
 from tests.unit.ops.backups.simulated_time import DAY, SimulatedTime
@@ -162,3 +166,91 @@ def test_deletions_match_the_model(number, rng, tmp_path, monkeypatch):
     assert not bucket.violations
     assert bucket.deleted_segments
     assert {name for name in bucket.files if name.startswith("segments/")} == bucket.manifests[-1][1].keys()
+
+
+class BlobRace:
+    """An old job deletes an obsolete blob, while its successor saves the same bytes again.
+
+    The old job stalls at `stall`. The successor publishes either during the stall, or after the old job has ended.
+    """
+
+    STALLS = ("before the check", "after the check", "before the deletion", "lost response", "after the deletion")
+
+    def __init__(self, db, clock, data, stall, seconds, publishes_late):
+        self.db, self.clock, self.data = db, clock, data
+        self.stall, self.seconds, self.publishes_late = stall, seconds, publishes_late
+        digest = hashlib.sha256(data).hexdigest()
+        self.name = f"blobs/{digest[:2]}/{digest}"
+        self.has_saved, self.has_old_job_ended = Event(), Event()
+        self.pool, self.successor, self.was_deleted = ThreadPoolExecutor(1), None, False
+
+    def run_successor(self):
+        def create_late(name, data):
+            self.has_saved.set()
+            assert self.has_old_job_ended.wait(60)
+            create(name, data)
+
+        with self.db.transaction() as connection:
+            connection.root()[self.name] = Blob(self.data)
+        archive = Archive(open_store(LOCATION))
+        if self.publishes_late:
+            create, archive.store.create = archive.store.create, create_late
+        try:
+            back_up(archive, self.db.storage.cluster)  # unlike a new job, this does not check the files
+        except Unavailable:
+            back_up(archive, self.db.storage.cluster)
+        self.has_saved.set()
+
+    def stall_at(self, name, *stalls):
+        if name == self.name and self.stall in stalls and not self.successor:
+            self.clock.set(time.time() + self.seconds)
+            self.successor = self.pool.submit(self.run_successor)
+            assert self.has_saved.wait(60)
+
+    def run(self):
+        def stalled_stat(name):
+            self.stall_at(name, "before the check")
+            file = stat(name)
+            self.stall_at(name, "after the check")
+            return file
+
+        def stalled_remove(name):
+            self.stall_at(name, "before the deletion", "lost response")
+            remove(name)
+            self.was_deleted |= name == self.name
+            self.stall_at(name, "after the deletion")
+            if (name, self.stall) == (self.name, "lost response"):
+                raise Unavailable("a mock timeout")
+
+        store = open_store(LOCATION)
+        stat, remove, store.stat, store.remove = store.stat, store.remove, stalled_stat, stalled_remove
+        cluster, keep = self.db.storage.cluster, Retention(days=100)
+        with self.pool:
+            start_backup_job(Archive(store), cluster, keep=keep, require_existing=False).run()
+            self.has_old_job_ended.set()
+            self.successor.result()
+
+
+def test_a_stalled_job_leaves_every_blob_of_its_successor(number, rng, tmp_path, monkeypatch, pytestconfig):
+    clock, bucket, saved = SimulatedTime(monkeypatch, "2023-01-01"), Bucket(), {}
+    cases = list(product(BlobRace.STALLS, (0, HOUR), (False, True)))
+    if not pytestconfig.getoption("thorough"):  # one case for each protection
+        cases = [("after the check", HOUR, False), ("lost response", 0, False)]
+        cases += [("before the deletion", HOUR, False), ("before the deletion", 0, True)]
+    rng.shuffle(cases)
+    with serve_bucket(bucket) as environment, open_database(f"embedded:{tmp_path}/data") as db:
+        for name, value in environment.items():
+            monkeypatch.setenv(name, value)
+        back_up(Archive(open_store(LOCATION)), db.storage.cluster)
+        for case in cases:
+            race = BlobRace(db, clock, rng.randbytes(20), *case)
+            for digest in (rng.randbytes(32).hex() for _ in range(rng.randrange(4))):
+                bucket.put(f"blobs/{digest[:2]}/{digest}", b"obsolete")
+            bucket.put(race.name, race.data)
+            clock.set(time.time() + 7 * HOUR)
+            race.run()
+            saved[race.name] = race.data
+            assert saved.items() <= {name: data for name, (data, _) in bucket.files.items()}.items(), case
+            is_avoidable = race.stall == "before the check" or (race.stall == "after the check" and race.seconds)
+            assert race.was_deleted == (not is_avoidable), case
+        assert verify(Archive(open_store(LOCATION))) == []
