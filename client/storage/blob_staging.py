@@ -25,7 +25,7 @@ from raftstorage.proto.records import RecordClass, is_instance_record, record_cl
 from raftstorage.proto.tids import Z64
 from raftstorage.proto.util.files import sync
 
-from ..cluster import Cluster
+from ..cluster import Call, Cluster
 from ..zodb import POSException
 from .errors import zodb_errors
 
@@ -36,6 +36,10 @@ log = logging.getLogger(__name__)
 
 #: Maximum total size of the small blob uploads that are in flight concurrently.
 WINDOW_BYTES = 2 << 20
+#: How often a copy renews its uploads. They expire after an hour, so two renewals in a row may be lost.
+RENEWAL_INTERVAL_SECONDS = 900.0
+#: Each renewal becomes a log entry, so they are sent in batches of this size, with this pause.
+RENEWAL_BATCH_UPLOADS, RENEWAL_PAUSE_SECONDS = 100, 0.2
 _BLOB_CLASS = RecordClass("ZODB.blob", "Blob")
 
 #: Opens the blob file of the record (oid, tid). Raises POSKeyError if the record has no blob.
@@ -196,6 +200,8 @@ class BlobCopier:
     If `source` has a method `blob_of(record)`, that method opens a record's blob, or returns None to copy the
     record without a blob. Small blobs are uploaded concurrently, so that the nodes can sync them together.
     `before_large_upload` is called before a blob whose upload blocks, possibly for a long time.
+
+    The `unused` uploads are renewed until the block of `discard_on_error` ends, so that they do not expire.
     """
 
     def __init__(self, cluster: Cluster, source: Any, before_large_upload: Callable[[], object] = tuple) -> None:
@@ -206,6 +212,8 @@ class BlobCopier:
         #: The ids of the uploads that no commit may be using. The caller removes them before it sends a commit.
         self.unused: set[bytes] = set()
         self._bytes = 0
+        self._is_renewing = False
+        self._due_renewals: list[bytes] = []
 
     def upload_blob(
         self, record: Any, carrier: BlobCarrier | None = None
@@ -223,15 +231,29 @@ class BlobCopier:
             size = file.seek(0, os.SEEK_END)  # a small blob may be in memory, without a file descriptor
             file.seek(0)
             if carrier is not None and carrier.has_room(size):
-                blob, small = carrier.add(file.read(size)), None
-            elif size > BLOB_CHUNK_BYTES:
+                blob = carrier.add(file.read(size))
+                self.unused.add(blob.upload_id)
+                return blob, None
+            if size > BLOB_CHUNK_BYTES:
                 self._before_large_upload()
                 blob, small = upload(self._cluster, file.fileno(), restored=True), None
             else:
                 small = self._start_small_upload(file.read(size))
                 blob = small.blob
         self.unused.add(blob.upload_id)
+        if not self._is_renewing:
+            self._is_renewing = True
+            self._cluster.call_later(RENEWAL_INTERVAL_SECONDS, self._renew_uploads)
         return blob, small
+
+    def _renew_uploads(self) -> None:
+        """Renew the next batch. This runs on the event loop, because one blob can block the copy for hours."""
+        if not self._is_renewing or self._cluster.is_closed:
+            return
+        due = self._due_renewals = self._due_renewals or sorted(self.unused)
+        for _ in range(min(len(due), RENEWAL_BATCH_UPLOADS)):
+            self._cluster.notify("", Call("blob_chunk", pb.BlobChunk(upload_id=due.pop(), restored=True)))
+        self._cluster.call_later(RENEWAL_PAUSE_SECONDS if due else RENEWAL_INTERVAL_SECONDS, self._renew_uploads)
 
     @contextmanager
     def discard_on_error(self) -> Iterator[None]:
@@ -243,6 +265,8 @@ class BlobCopier:
                 remote.wait_for_uploads(self._small)
             remote.discard_uploads(self._cluster, list(self.unused))
             raise
+        finally:
+            self._is_renewing = False
 
     def _start_small_upload(self, data: bytes) -> SmallUpload:
         while self._small and self._bytes + len(data) > WINDOW_BYTES:

@@ -18,6 +18,7 @@ from contextlib import suppress
 from copy import copy
 from dataclasses import dataclass
 
+import google_crc32c
 from raftstorage.node.engine.engine import Engine
 from raftstorage.node.engine.types import ApplyResult
 from raftstorage.node.raft.types import Entry, NotLeader
@@ -41,8 +42,14 @@ MAX_RECENT_UPLOADS = 16
 MAX_PER_SESSION = Amount(1024, 4 << 20)
 #: An upload is removed if it receives no chunk for this long.
 IDLE_TIMEOUT_MS = 3_600_000
+#: A copy's query renews an upload that has been idle for this long.
+MIN_RENEWAL_AGE_MS = 600_000
+#: Queries bypass admission control, so they renew nothing while this many chunks are in the log.
+MAX_UNAPPLIED_RENEWALS = 1024
 #: How often the leader checks for idle uploads.
 EXPIRY_INTERVAL_SECONDS = 60.0
+
+_BYTE_BY_CRC32C = {google_crc32c.value(bytes([each])): bytes([each]) for each in range(256)}
 
 
 @dataclass(slots=True, eq=False)
@@ -135,9 +142,11 @@ class UploadScheduler:
         return Amount(0, 0) if usage is None else usage.amount()
 
     def add_chunk(self, owner: object, request: pb.BlobChunk, reply: Reply) -> None:
-        """Queue a validated chunk. A chunk without data only queries the upload's progress."""
+        """Queue a validated chunk. A chunk without data queries the upload's progress, and may renew it."""
         data = request.data  # every access to the field copies the bytes
         if not data:
+            if request.restored:
+                self._renew(request.upload_id)
             reply(_blob_stored(request.upload_id, self._engine.blobs.upload_size(request.upload_id) or 0))
             return
         chunk = _Chunk(owner, request.upload_id, request.offset, data, [reply], len(data))
@@ -152,11 +161,29 @@ class UploadScheduler:
         Raises NotLeader if this node is not the leader.
         """
         command.stamp = max(0, self._now_ms())
-        index = self._log.propose(pb.Command(blob_file=command).SerializeToString())
-        chunk = _Chunk(None, command.upload_id, 0, b"", [reply], 0, self._log.term)
+        entry = pb.Command(blob_file=command).SerializeToString()
+        self._propose_unqueued(entry, command.upload_id, command.size, [reply])
+
+    def _renew(self, upload_id: bytes) -> None:
+        """Restart the timeout of an idle upload, with a chunk that repeats the position of its last byte."""
+        upload = self._engine.blobs.find_upload(upload_id)
+        if upload is None or upload_id in self._tails or len(self.proposed) >= MAX_UNAPPLIED_RENEWALS:
+            return
+        if self._now_ms() - upload.stamp >= MIN_RENEWAL_AGE_MS:
+            # The engine skips the byte, or rejects it if an earlier entry has removed the upload. Only at offset 0
+            # would it start the upload again, so an upload of one byte gets its true value. No upload is empty.
+            data = _BYTE_BY_CRC32C.get(upload.crc32c, b"\0")
+            entry = blob_command(upload_id, upload.size - 1, data, self._wall_clock())
+            with suppress(NotLeader):
+                self._propose_unqueued(entry, upload_id, upload.size, [])
+
+    def _propose_unqueued(self, entry: bytes, upload_id: bytes, size: int, replies: list[Reply]) -> None:
+        """Propose an entry that needs no room in the window, and leaves `size` bytes. Raises NotLeader."""
+        index = self._log.propose(entry)
+        chunk = _Chunk(None, upload_id, 0, b"", replies, 0, self._log.term)
         self.proposed[index] = chunk
         self._window_use.add(0)
-        self._tails[command.upload_id] = _Tail(1, command.size, chunk)
+        self._tails[upload_id] = _Tail(1, size, chunk)
 
     def discard(self, upload_ids: Iterable[bytes]) -> None:
         """Propose the removal of uploads. If that fails, the uploads expire."""

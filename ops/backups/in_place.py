@@ -76,7 +76,7 @@ def restore_in_place(
         except PlanOutdated:
             log.warning("the database was packed or rolled back during the restore; comparing it again")
     raise BackupError(
-        "cannot restore in place: packs keep changing the database, or uploading the blobs takes over an hour. "
+        "cannot restore in place: packs keep changing the database, or its uploaded blobs keep expiring. "
         "Nothing was changed. Run the command again when no pack is running, or restore into an empty database"
     )
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import pickle
+import time
 import zlib
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -21,6 +22,7 @@ from raftstorage.client import ClientStorage
 from raftstorage.client.storage import blob_staging
 from raftstorage.client.storage.commit import restore
 from raftstorage.client.storage.storage import ClientStorage as Storage
+from raftstorage.node.transactions.uploads import UploadScheduler
 from raftstorage.proto import BLOB_CHUNK_BYTES
 from ZODB.blob import Blob, copyTransactionsFromTo, is_blob_record
 from ZODB.FileStorage import FileStorage
@@ -257,3 +259,33 @@ def test_restore_blob_can_be_called_directly(
     assert Path(storage.loadBlob(p64(5), p64(77))).read_bytes() == b"restored"
     assert not source.exists()
     assert storage.loadSerial(p64(5), p64(77)) == RECORD
+
+
+def test_uploads_do_not_expire_while_the_source_delays_the_next_blob(
+    nodes, tmp_path, opened, monkeypatch, wait_for
+):
+    """Imports, restores and secondary sites all upload through `BlobCopier`. The leader's clock is a mock."""
+
+    def add_chunk_with_mock_clock(scheduler, *arguments):
+        scheduler._wall_clock, scheduler.expire_seconds, scheduler._next_expiry_check = lambda: leader.time, 0, 0
+        leader.blobs = scheduler._engine.blobs
+        add_chunk(scheduler, *arguments)
+
+    def open_slowly(record):
+        for _ in range(2 if leader.blobs else 0):
+            leader.time += 2400
+            wait_for(lambda: not leader.blobs.has_stale_uploads(leader.time * 1000), "the renewals")
+        return source.openCommittedBlobFile(record.oid, record.tid) if is_blob_record(record.data) else None
+
+    source = FileStorage(str(tmp_path / "source"), blob_dir=str(tmp_path / "source.blobs"))
+    with opened(ZODB.DB(source)).transaction() as connection:
+        connection.root.blobs = [Blob(content(5 * BLOB_CHUNK_BYTES + number, number)) for number in range(3)]
+    leader, add_chunk = SimpleNamespace(time=int(time.time()), blobs=None), UploadScheduler.add_chunk
+    monkeypatch.setattr(UploadScheduler, "add_chunk", add_chunk_with_mock_clock)
+    monkeypatch.setattr(blob_staging, "RENEWAL_INTERVAL_SECONDS", 0.02)
+    monkeypatch.setattr(blob_staging, "RENEWAL_BATCH_UPLOADS", 1)
+    source.blob_of = open_slowly
+    target = opened(ClientStorage(nodes.addresses, blob_dir=tmp_path / "cache"))
+    target.copyTransactionsFrom(source)
+    assert leader.time > time.time() + 7200
+    assert dump_transactions(target) == dump_transactions(source)

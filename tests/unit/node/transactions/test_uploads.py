@@ -88,6 +88,53 @@ def test_a_removal_is_proposed_again_after_a_change_of_leader(leader):
         assert leader.uploads.discarded_bytes == 0
 
 
+@pytest.mark.parametrize(
+    ("idle_seconds", "restored", "leads", "is_renewed"),
+    [(600, True, True, True), (599, True, True, False), (600, False, True, False), (600, True, False, False)],
+)
+def test_the_query_of_a_copy_renews_an_idle_upload_once(leader, idle_seconds, restored, leads, is_renewed):
+    leader.time, leader.leads = leader.time + idle_seconds, leads
+    for upload_id in (UP, UP, OTHER):
+        query = pb.BlobChunk(upload_id=upload_id, restored=restored)
+        leader.uploads.add_chunk("session", query, leader.events.append)
+    assert leader.backlog.items == is_renewed
+    leader.apply()
+    assert [event.blob_stored.size for event in leader.events] == [3, 3, 0]
+    leader.time, leader.leads = IDLE_TIMEOUT_MS / 1000 + 2, True
+    leader.uploads.tick(0.0)
+    leader.apply()
+    assert (leader.engine.blobs.find_missing_upload(with_blob(1, b"abc").records) is None) == is_renewed
+
+
+@pytest.mark.parametrize("data", [b"x", b"xy"])
+@pytest.mark.parametrize("removal", ["discard", "expiry", "commit"])
+def test_a_renewal_behind_the_removal_of_its_upload_stores_no_wrong_byte(data, removal):
+    leader = Leader()
+    leader.send(0, data)
+    leader.apply()
+    leader.time += IDLE_TIMEOUT_MS
+    {
+        "discard": lambda: leader.uploads.discard([UP]),
+        "expiry": lambda: leader.uploads.tick(0.0),
+        "commit": lambda: leader.propose_many(commit(10, with_blob(1, data))),
+    }[removal]()
+    leader.uploads.add_chunk("session", pb.BlobChunk(upload_id=UP, restored=True), leader.events.append)
+    assert leader.backlog.items == 2
+    leader.apply()
+    upload = leader.engine.blobs.find_upload(UP)
+    assert upload is None or leader.engine.chunk_store.read_chunk(upload.number, 0) == data
+
+
+def test_renewals_in_the_log_are_limited(leader, monkeypatch):
+    monkeypatch.setattr("raftstorage.node.transactions.uploads.MAX_UNAPPLIED_RENEWALS", 1)
+    leader.send(0, b"x", OTHER)
+    leader.apply()
+    leader.time += 600
+    for upload_id in (UP, OTHER):
+        leader.uploads.add_chunk("session", pb.BlobChunk(upload_id=upload_id, restored=True), leader.events.append)
+    assert leader.backlog.items == 1
+
+
 def test_a_deposed_leader_retains_nothing(leader):
     leader.leads, leader.time = False, IDLE_TIMEOUT_MS
     leader.send(3, b"d")
