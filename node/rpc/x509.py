@@ -10,6 +10,7 @@ and is trusted in the same way, so its signature is not checked.
 from __future__ import annotations
 
 import logging
+import warnings
 from functools import lru_cache
 from pathlib import Path
 from typing import NamedTuple
@@ -160,9 +161,27 @@ def _read_validities(files: TlsFiles, _state: object) -> tuple[list[Validity], l
         # Verify the chain instead of comparing names: a renewed CA may have the same name but a different key.
         trusted = _certificates(files.ca.read_bytes())
         certificate, key = str(files.certificate), str(files.key)
-        issuers = [each for each in trusted if verify_in_memory(each, certificate, key) in ("", *VALIDITY_ERRORS)]
+        # Each handshake blocks the node, and a bundle of public CAs would need over a hundred.
+        names = set().union(*map(_read_names, [own, *intermediates]))
+        related = [each for each in trusted if not (found := _read_names(each)) or found & names]
+        accepted = "", *VALIDITY_ERRORS
+        for candidates in (related, [each for each in trusted if each not in related]):
+            if issuers := [each for each in candidates if verify_in_memory(each, certificate, key) in accepted]:
+                break
     chain = [validity(own), *(validity(each, is_ca=True) for each in intermediates)]
     return chain, [validity(each, is_ca=True) for each in issuers]
+
+
+def _read_names(certificate: str) -> set[str]:
+    """Return a PEM certificate's subject and issuer, ignoring case and spaces. Empty if it cannot be parsed."""
+    from cryptography import x509
+
+    try:
+        with warnings.catch_warnings(action="ignore"):  # some public CAs have deprecated serial numbers
+            parsed = x509.load_pem_x509_certificate(certificate.encode())
+            return {"".join(name.rfc4514_string().lower().split()) for name in (parsed.subject, parsed.issuer)}
+    except (ValueError, TypeError, KeyError, x509.InvalidVersion):
+        return set()
 
 
 def _certificates(content: bytes) -> list[str]:

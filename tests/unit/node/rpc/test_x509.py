@@ -7,6 +7,7 @@ import subprocess
 import sys
 import time
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from cryptography import x509
@@ -15,7 +16,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding
 from raftstorage.node.rpc.x509 import RevocationList, certificate_id, earliest_expiry, validity
 from raftstorage.ops.certificates.x509 import new_authority, new_certificate, parse_certificate
-from raftstorage.proto.transport.tls import GUEST_CERTIFICATE, TlsError, TlsFiles
+from raftstorage.proto.transport.tls import GUEST_CERTIFICATE, TlsError, TlsFiles, verify_in_memory
 
 from tests.support.certificates import Authority
 
@@ -58,6 +59,18 @@ def test_the_expiry_of_the_issuing_ca_counts(tmp_path: Path) -> None:
         found = earliest_expiry(files)
         assert found.authority is of_authority
         assert round((found.end - time.time()) / days) == end
+
+
+@pytest.mark.parametrize(("issuer", "handshakes"), [("Our CA", 2), ("our  ca", 2), (" Our CA", 12)])
+def test_unrelated_cas_are_tried_only_if_no_other_is_the_issuer(tmp_path, monkeypatch, issuer, handshakes):
+    """OpenSSL takes all these spellings for the same name."""
+    ours = Authority("Our CA", ends=10)
+    ours._name = x509.Name([x509.NameAttribute(x509.NameOID.COMMON_NAME, issuer)])
+    bundle = [*(Authority(f"Public {number}") for number in range(10)), Authority("Our CA"), ours]
+    files = TlsFiles.from_directory(ours.issue(tmp_path / "node", "peer", trusts=bundle))
+    monkeypatch.setattr("raftstorage.node.rpc.x509.verify_in_memory", verify := Mock(wraps=verify_in_memory))
+    assert earliest_expiry(files).end == ours.certificate.not_valid_after_utc.timestamp()
+    assert verify.call_count == handshakes
 
 
 @pytest.mark.parametrize("encoding", [Encoding.PEM, Encoding.DER])
