@@ -69,6 +69,7 @@ class BlobDirectory:
         check_percent: Scan for files to evict whenever this percentage of `size` has been added.
         lock_timeout: Seconds to wait for another process that is downloading the same blob. After that, this
             process downloads the blob too.
+        is_temporary: No later process will use the directory, so its markers are not synced.
 
     Raises:
         WrongCluster: The directory holds another cluster's blobs.
@@ -88,12 +89,14 @@ class BlobDirectory:
         size: int | None = None,
         check_percent: int = 10,
         lock_timeout: float = 30.0,
+        is_temporary: bool = False,
     ) -> None:
         base = Path(path).absolute()
         make_directory(base)
         self._fetch = fetch
         self._fetch_checksum = fetch_checksum
         self._shared = shared
+        self._syncs_markers = not is_temporary
         self._verified: OrderedDict[str, tuple[int, int]] = OrderedDict()  # the `_signature` of each intact file
         self._lock_timeout = lock_timeout
         self._mutex = threading.Lock()
@@ -104,8 +107,8 @@ class BlobDirectory:
         self._evictor: CacheEvictor | None = None
         try:
             _check_rename_support(self._staging, base)
-            _check_cluster_marker(base, cluster_id, timelines, self._staging)
-            stated = _read_or_create_marker(base / files.LAYOUT_MARKER, layout, self._staging)
+            _check_cluster_marker(base, cluster_id, timelines, self._staging, self._syncs_markers)
+            stated = _read_or_create_marker(base / files.LAYOUT_MARKER, layout, self._staging, self._syncs_markers)
             self._fshelper = files.FilesystemHelper(str(base), stated if shared else CACHE_LAYOUT)
             self.fshelper.create()
             remove_abandoned(Path(self.temp_dir))
@@ -122,7 +125,8 @@ class BlobDirectory:
         was bootstrapped again with the same cluster id.
         """
         marker = Path(self._fshelper.base_dir) / TIMELINE_MARKER
-        if not timeline or (recorded := _read_or_create_marker(marker, timeline, self._staging)) == timeline:
+        recorded = timeline and _read_or_create_marker(marker, timeline, self._staging, self._syncs_markers)
+        if recorded == timeline:
             return
         if recorded not in earlier_timelines:
             raise WrongCluster(
@@ -407,14 +411,14 @@ def _check_rename_support(staging: StagingDirectory, base: Path) -> None:
 
 
 def _check_cluster_marker(
-    base: Path, cluster_id: str, timelines: Collection[str], staging: StagingDirectory
+    base: Path, cluster_id: str, timelines: Collection[str], staging: StagingDirectory, syncs: bool
 ) -> None:
     """Record the cluster id in a new directory, or raise WrongCluster if the directory is another cluster's.
 
     Another cluster's directory is accepted if its timeline is in `timelines`, because that cluster is then another
     site of the same database.
     """
-    recorded = _read_or_create_marker(base / CLUSTER_MARKER, cluster_id, staging)
+    recorded = _read_or_create_marker(base / CLUSTER_MARKER, cluster_id, staging, syncs)
     marker = base / TIMELINE_MARKER
     if recorded != cluster_id and not (marker.exists() and marker.read_text().strip() in timelines):
         raise WrongCluster(
@@ -423,7 +427,7 @@ def _check_cluster_marker(
         )
 
 
-def _read_or_create_marker(path: Path, text: str, staging: StagingDirectory) -> str:
+def _read_or_create_marker(path: Path, text: str, staging: StagingDirectory, syncs: bool = True) -> str:
     """Return the content of a marker file, first creating it with `text` if it does not exist.
 
     If several processes race, only one of them creates the file. Raises OSError for a dangling link.
@@ -445,6 +449,8 @@ def _read_or_create_marker(path: Path, text: str, staging: StagingDirectory) -> 
             try:
                 inherit_owner(path, descriptor)
                 os.write(descriptor, text.encode())
+                if syncs:
+                    _sync_marker(descriptor)
             except BaseException:
                 path.unlink()
                 raise
@@ -460,4 +466,12 @@ def _replace_marker(path: Path, text: str, staging: StagingDirectory) -> None:
     temporary = staging.new_path()
     with temporary.open("x") as file:
         file.write(text)
+        file.flush()
+        _sync_marker(file.fileno())
     move_file(temporary, path)
+
+
+def _sync_marker(descriptor: int) -> None:
+    """Keep a power cut from leaving a marker empty, which would delay the next start."""
+    with contextlib.suppress(OSError):  # a cache must also work on a file system that cannot sync
+        sync(descriptor)

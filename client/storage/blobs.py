@@ -106,7 +106,7 @@ class BlobTransfer:
                 raise ClientDisconnected("the storage is closed")
             self._temporary = self._temporary or PrivateDirectory("raftstorage-blobs-")
             if self._directory is None:
-                self._directory = self._open(self._temporary.path, size=TEMPORARY_CACHE_BYTES)
+                self._directory = self._open(self._temporary.path, size=TEMPORARY_CACHE_BYTES, is_temporary=True)
             self._temporary.ensure_exists()
             return self._directory
 

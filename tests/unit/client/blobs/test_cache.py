@@ -257,6 +257,21 @@ def test_a_file_storage_directory_is_not_used_as_a_cache(
     assert remote.requested == []
 
 
+@pytest.mark.parametrize("can_sync", [True, False])
+def test_each_marker_of_a_lasting_directory_is_synced_once(opened, home, tmp_path, monkeypatch, can_sync):
+    def mock_sync(descriptor):
+        synced.append(os.fstat(descriptor).st_size)
+        if not can_sync:
+            raise OSError(errno.EINVAL, "Invalid argument")
+
+    synced = []
+    monkeypatch.setattr(cache, "sync", mock_sync)
+    opened(tmp_path / "temporary", is_temporary=True).check_timeline("first", ())
+    for timeline in ("first", "first", "second"):
+        opened().check_timeline(timeline, ["first"])
+    assert synced == [len(each) for each in (CLUSTER, (home / ".layout").read_text(), "first", "second")]
+
+
 def test_a_marker_left_empty_by_a_power_failure_is_rewritten(
     opened: Callable[..., BlobDirectory], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
