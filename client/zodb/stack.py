@@ -13,6 +13,7 @@ from __future__ import annotations
 import functools
 import inspect
 import logging
+import re
 import sys
 from collections import UserDict
 from collections.abc import Callable, Mapping
@@ -26,6 +27,9 @@ from . import INSTALLED
 log = logging.getLogger(__name__)
 
 Fact = TypeVar("Fact")
+
+#: The newest minor release of each inspected package that the tests have run with.
+TESTED_RELEASES = {"ZODB": (6, 4), "transaction": (5, 1)}
 
 _method_names: set[str] = set()  # of all `_Method` objects
 
@@ -78,6 +82,24 @@ class _Method(Generic[Fact]):
 @functools.cache
 def _warn_once(message: str) -> None:
     log.warning("%s", message)
+
+
+@functools.cache
+def warn_of_untested_releases() -> None:
+    """Log once if a package is newer than the tested release. It may keep its names, but change their meaning."""
+    from importlib import metadata  # slow to import
+
+    for package, tested in TESTED_RELEASES.items():
+        try:
+            version = metadata.version(package) or ""
+        except (ImportError, OSError, KeyError, ValueError):  # it is not installed, or has no usable metadata
+            continue
+        if tuple(map(int, re.findall(r"\d+", version)[:2])) > tested:
+            _warn_once(
+                f"{package} {version} is newer than the releases that RaftStorage was tested with. The client "
+                "reads its private variables, so a protection may not work. "
+                f"Install {package} {tested[0]}.{tested[1]}, or upgrade RaftStorage"
+            )
 
 
 def _list_frames() -> list[FrameType]:

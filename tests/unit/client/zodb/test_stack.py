@@ -3,6 +3,7 @@
 import functools
 import gc
 import weakref
+from importlib import metadata
 
 import pytest
 import transaction
@@ -73,6 +74,27 @@ def test_installed_zodb_has_every_inspected_method(caplog):
 def test_missing_method_or_variable_is_reported(caplog, name, problem):
     stack._Method("ZODB.DB", name, lambda x: x, "packs are unsafe")
     assert f"ZODB.DB.{name} {problem}, so packs are unsafe" in caplog.text
+
+
+@pytest.mark.integration
+def test_a_newer_minor_release_is_reported_once(embedded, monkeypatch, caplog):
+    def mock_version(package):
+        if package not in versions:
+            raise metadata.PackageNotFoundError(package)
+        return versions[package]
+
+    monkeypatch.setattr(metadata, "version", mock_version)
+    monkeypatch.setattr(stack, "TESTED_RELEASES", {"ZODB": (6, 4), "transaction": (5, 1)})
+    for versions, expected in (
+        ({"ZODB": "6.4.9", "transaction": "5.0"}, []),
+        ({"ZODB": "6.10", "transaction": "5.1"}, ["ZODB 6.10"]),
+        ({"transaction": "6.0a1"}, ["transaction 6.0a1"]),
+    ):
+        stack.warn_of_untested_releases.cache_clear()
+        caplog.clear()
+        for _ in range(2):
+            ZODB.DB(embedded)
+        assert [each.partition(" is newer")[0] for each in caplog.messages] == expected, versions
 
 
 def test_missing_attribute_is_reported_once_and_not_raised(caplog):
