@@ -56,7 +56,8 @@ def require_current_entries(index_set: IndexSet, member: Any, searched: set[str]
             if value != recorded[name] and not is_same_entry(index, recorded[name], value):
                 raise LookupError(
                     f"the index {name} of {index_set.collection!r} does not match member 0x{member._p_oid.hex()}, "
-                    "which was changed without the index or is converted as it loads: call rebuild()"
+                    "which was changed without the index or is converted as it loads. If you have changed a plain "
+                    "list in place, set _p_changed = True on the object that holds it. Otherwise call rebuild()"
                 )
 
 

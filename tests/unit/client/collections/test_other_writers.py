@@ -52,6 +52,17 @@ def test_changes_through_zodb_are_reported(tmp_path, caplog):
         assert things.check(start) == []
 
 
+def test_the_advice_after_an_untracked_change_repairs_the_query(connection):
+    things = add_things(connection)
+    things.add(thing := Thing(n=9, size=9, tags=["plain"], title="old"))
+    commit(connection)
+    thing.tags.append("new")
+    with pytest.raises(LookupError, match="set _p_changed = True"):
+        list(things.find(tags="plain"))
+    thing._p_changed = True
+    assert list(things.find(tags="plain")) == list(things.find(tags="new")) == [thing]
+
+
 class Converted(Thing):
     converts = False
 
