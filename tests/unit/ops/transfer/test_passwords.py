@@ -38,6 +38,8 @@ def test_only_the_password_of_a_location_is_masked(location, expected):
         ("import", "postgresql://me:Hunter2@/db?host=SOCKETS"),
         ("export", "postgresql://me:Hunter2@/db?host=SOCKETS"),
         ("import", "host=SOCKETS password=Hunter2"),
+        ("import", "file://me:Hunter2@/x"),
+        ("export", "file://me:Hunter2@/x"),
         ("import", "memory://me:Hunter2@name"),
         ("export", "memory://me:Hunter2@name"),
         ("import", SECTION.format("host=SOCKETS password=a$Hunter2")),
