@@ -11,9 +11,11 @@ import re
 import subprocess
 from dataclasses import replace
 from fnmatch import fnmatch
+from itertools import pairwise
 from pathlib import Path
 
 from tests.mutation.mutants import Mutant, Source, find_sites
+from tests.mutation.scopes import list_blocks
 
 #: The modules whose guards are all tried without `--since`, in groups. Each must be in one of the `SAFETY_AREAS`.
 GUARDED_MODULES = {
@@ -65,14 +67,15 @@ class _Classifier:
     def __init__(self, text: bytes) -> None:
         source, tree = Source(text), ast.parse(text)
         self._statements_by_start: dict[int, ast.stmt] = {}
-        self._statements_by_end: dict[tuple[int, int], ast.stmt] = {}
+        self._next_statements: dict[ast.stmt, ast.stmt] = {}
         self._expressions = source.index_expressions(tree)
         #: For each condition, the constant that disables it: never exit early, or always do the guarded work.
         self._disabling_values: dict[ast.expr, bool] = {}
         for node in ast.walk(tree):
             if isinstance(node, ast.stmt):
-                span = source.locate(node)
-                self._statements_by_start[span.start] = self._statements_by_end[span.stop, node.col_offset] = node
+                self._statements_by_start[source.locate(node).start] = node
+            for block in list_blocks(node):
+                self._next_statements.update(pairwise(block))
             if isinstance(node, ast.If):
                 self._disabling_values[node.test] = not isinstance(node.body[-1], _EXITS)
             elif isinstance(node, ast.IfExp):
@@ -87,7 +90,7 @@ class _Classifier:
         if mutant.kind == "statement" and isinstance(first, ast.Expr) and _has_call(first, _SYNC):
             return "sync"
         if mutant.kind == "swap":
-            second = self._statements_by_end[mutant.end, first.col_offset]
+            second = self._next_statements[first]
             if _has_call(second, _WRITE) and (_has_call(first, _WRITE) or _has_call(first, _CHECK)):
                 return "order"
         return None

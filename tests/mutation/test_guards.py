@@ -33,6 +33,7 @@ def make_module(body):
         ("return [d for d in a if d not in b]", ["condition True"]),
         ("os.fsync(a)|b.rename(c)", ["sync pass", "order b.rename(c)\n os.fsync(a)"]),
         ("check_owner(a)|a.unlink()", ["order a.unlink()\n check_owner(a)"]),
+        ("check_owner(a); a.unlink()", ["order a.unlink(); check_owner(a)"]),
         ("a.notify()|run_async(b + 1)", []),
         ("if a > b: log.info('late')", []),
     ],
