@@ -95,7 +95,7 @@ SAFETY_AREAS = (
             "node/wal proto/util/files",
             """node/wal node/replica/test_log_writer proto/util/test_files node/shutdown
             node/replica/test_log_compaction_sweep node/datadir/test_startup_sweep
-            node/datadir/test_commit_hint node/datadir/test_log_check""",
+            node/datadir/test_commit_hint node/datadir/test_log_check*""",
         ),
         Group(
             """node/replica/apply node/replica/database node/replica/driver node/replica/log_*
@@ -132,7 +132,8 @@ SAFETY_AREAS = (
         Group(
             """node/engine/addressing node/engine/catalog node/engine/databases node/engine/joint
             node/engine/reclaim""",
-            "node/engine/test_catalog node/engine/test_databases* node/transactions/test_joint node/shutdown",
+            """node/engine/test_catalog node/engine/test_databases* node/transactions/test_joint node/shutdown
+            node/engine/test_counters""",
         ),
         Group(
             "node/engine/verify", "node/engine/test_verify* node/engine/blob_data node/service/test_admin_verify"
@@ -232,7 +233,7 @@ SAFETY_AREAS = (
             client/storage/test_merge_lock client/storage/test_restore* client/storage/test_transaction_states
             client/storage/test_waiting_threads client/storage/test_reentrancy client/storage/test_storage*
             client/storage/test_blobs* client/objects/test_transaction_one_phase
-            client/storage/test_reservations""",
+            client/storage/test_reservations client/storage/test_full_cluster""",
         ),
         Group(
             "client/storage/commit/joint",
@@ -259,7 +260,7 @@ SAFETY_AREAS = (
             client/cluster/streams/direct client/cluster/streams/session client/routing/handshake
             client/routing/corruption client/routing/reads client/routing/witnesses""",
             """client/cluster client/routing client/storage/test_notifier client/storage/test_storage_consistency
-            client/storage/test_gap_recovery_sweep""",
+            client/storage/test_gap_recovery_sweep client/storage/test_full_cluster""",
         ),
         Group(
             "client/storage/guards client/storage/notifier client/storage/read/load client/storage/read/prefetch",
@@ -284,9 +285,12 @@ SAFETY_AREAS = (
             """node/engine/blob_data node/engine/store/test_blob_files node/engine/test_engine_properties
             node/service/test_*blobs node/service/test_tier* node/test_node_blob_tier
             node/transactions/test_uploads node/transactions/test_large_transaction_sweep
-            node/embedded/test_service_blob_files node/datadir/test_startup_sweep""",
+            node/embedded/test_service_blob_files node/datadir/test_startup_sweep node/engine/test_counters""",
         ),
-        Group("client/routing/blobs", "client/routing/test_blobs*"),
+        Group(
+            "client/routing/blobs",
+            "client/routing/test_blobs* client/routing/test_corruption client/routing/test_retry_overload",
+        ),
         Group("ops/tier", "ops/tier ops/test_power_cuts"),
     ),
     Area(

@@ -1,9 +1,11 @@
 """A commit hint counts only for the log record that was applied, and a torn write leaves the previous hint."""
 
+import asyncio
 import errno
 import random
 from contextlib import suppress
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from raftstorage.node.datadir.commit_hint import FILE, CommitHint
@@ -110,3 +112,17 @@ def test_a_segment_that_has_lost_the_hinted_entry_is_logged(caplog):
     directory = Directory()
     directory.restore(directory.older_copy)
     assert "the log ends at entry 1, but this node had applied entry 2" in caplog.text
+
+
+@pytest.mark.parametrize(
+    ("applied", "flushed", "is_saved"), [(3, 0, True), (2, 0, False), (3, 3, False), (9, 0, False)]
+)
+def test_the_hint_is_saved_only_for_a_logged_entry_that_a_crash_would_undo(applied, flushed, is_saved):
+    hint, in_thread = Directory().hint, mock.AsyncMock(side_effect=lambda save: save())
+    with (
+        mock.patch("raftstorage.node.datadir.commit_hint.asyncio", wraps=asyncio) as timer,
+        suppress(TimeoutError),
+    ):
+        timer.sleep = mock.AsyncMock(side_effect=[None, None, TimeoutError])
+        asyncio.run(hint.save_forever(mock.Mock(applied_index=applied, durable_index=flushed), in_thread, 2.0))
+    assert (in_thread.call_count, hint.index) == ((1, 3) if is_saved else (0, 2))

@@ -105,6 +105,7 @@ def test_a_snapshot_that_turns_out_intact_leaves_no_mark(node):
     ("has_older", "known", "found", "expected"),
     [
         (False, INTACT, DATA, b"active"),
+        (False, DATA, DATA, b"active"),
         (True, INTACT, INTACT, b"active"),
         (True, INTACT, DATA, b"older"),
         (True, DATA, INTACT, b"older"),

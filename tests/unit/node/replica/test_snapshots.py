@@ -20,7 +20,7 @@ from raftstorage.node.options import NodeOptions
 from raftstorage.node.raft.membership import Membership
 from raftstorage.node.raft.types import FetchSnapshot
 from raftstorage.node.replica.log_compaction import LogCompactor
-from raftstorage.node.replica.snapshots import SnapshotInstaller
+from raftstorage.node.replica.snapshots import SnapshotInstaller, copy_after_flush
 from raftstorage.node.snapshots.files import SystemSnapshotFiles
 from raftstorage.node.snapshots.receiver import FetchedSnapshot
 from raftstorage.node.snapshots.types import (
@@ -292,3 +292,43 @@ def test_a_mislabelled_or_obsolete_snapshot_is_closed_and_deleted(
         assert ("was expected" in source.installer.problem()) == is_needed
 
     run(work())
+
+
+def test_no_fetch_starts_during_another_fetch_or_a_repair_or_after_a_stop(tmp_path: Path) -> None:
+    async def work() -> None:
+        source = Source(tmp_path)
+        source.on_fetch[0](FetchSnapshot(1, 10, 1))
+        await source.heartbeats(1)
+        async with source.installer.lock:
+            await source.heartbeats(2)
+        await asyncio.sleep(0)
+        await source.installer.stop()
+        await source.heartbeats(9)
+        assert source.fetches == [(0, 1)]
+
+    run(work())
+
+
+def test_a_partial_snapshot_is_discarded_only_if_nothing_needs_it(tmp_path: Path) -> None:
+    async def work() -> None:
+        source: Any = Source(tmp_path)
+        source.discard = mock.AsyncMock()
+        async with source.installer.lock:
+            await source.installer.discard_partial_snapshot()
+        await source.heartbeats(1)
+        for applied in (9, 10):
+            source.applied_index = applied
+            await source.installer.discard_partial_snapshot()
+            assert source.discard.called == (applied == 10)
+
+    run(work())
+
+
+def test_a_copy_finds_everything_flushed_and_pauses_only_for_the_latest_entries() -> None:
+    async def flush() -> None:
+        is_paused = driver.pause_applying.called
+        assert not is_paused or driver.unflushed == 1
+        driver.unflushed = 0 if is_paused else 1
+
+    driver = mock.MagicMock(flush=flush, unflushed=1000)
+    assert asyncio.run(copy_after_flush(driver, lambda: driver.unflushed)) == 0

@@ -1,0 +1,104 @@
+"""Which finding a check reports for each kind of damage."""
+
+import mmap
+import os
+import shutil
+from unittest.mock import Mock
+
+import google_crc32c
+import pytest
+from raftstorage.node.engine.databases import Databases
+from raftstorage.node.engine.schema import FileExtent, seal
+from raftstorage.node.engine.store.rocksdb import RocksStore
+from raftstorage.node.engine.types import EngineError
+from raftstorage.node.integrity.check_process import check_files
+from raftstorage.node.integrity.checks import CheckRequest, Damage, check_databases, is_table_error
+from raftstorage.node.raft.types import Entry, EntryKind
+
+from tests.support.memory_store import MemoryStore
+
+FILE = bytes(16)
+
+
+def apply_first_entry(store):
+    Databases(store).apply([Entry(index=1, term=1, kind=EntryKind.NOOP, data=b"")])
+    return store
+
+
+def check_store(store, index=1):
+    damage = Damage()
+    list(check_databases(CheckRequest(None, index, None), lambda: Databases(store), damage))
+    return damage
+
+
+@pytest.mark.parametrize("family", ["data", "blobs", "kept"])
+def test_a_value_that_does_not_match_its_own_checksum_is_found(family):
+    (store := apply_first_entry(MemoryStore())).write([(family, bytes(16), seal(b"value")[:-1] + b"?")])
+    damage = check_store(store)
+    assert "checksum" in damage.data and not damage.tables
+
+
+def test_a_database_that_opens_at_an_earlier_entry_is_corrupt():
+    assert "opens at entry 1 instead of 2" in check_store(apply_first_entry(MemoryStore()), 2).tables
+
+
+@pytest.mark.parametrize(
+    ("error", "is_in_table"),
+    [
+        ("Corruption: Blob CRC mismatch", False),
+        ("Corruption: bad block contents", True),
+        ("IO error: While pread: /srv/blobs/db/000009.sst: Input/output error", True),
+    ],
+)
+def test_an_unreadable_chunk_is_in_a_table_unless_rocksdb_names_a_blob_file(error, is_in_table):
+    def scan(family, start, *bounds, **limits):
+        if family == "blobs" and start <= bytes(16):
+            raise EngineError(error)
+        return iter(())
+
+    (store := apply_first_entry(MemoryStore())).scan = scan
+    damage = check_store(store)
+    assert error in (damage.tables if is_in_table else damage.data)
+    assert bool(damage.tables) == is_table_error(error) == is_in_table
+
+
+@pytest.fixture
+def database(tmp_path):
+    """A closed database with one chunk in the middle of a linked file."""
+    store = apply_first_entry(RocksStore(tmp_path / "db"))
+    store.write([("kept", bytes(16), FileExtent(FILE, 1, 5, google_crc32c.value(b"chunk")).sealed())])
+    store.flush()
+    store.close()
+    (tmp_path / f"db/{FILE.hex()}.kept").write_bytes(b"-chunk-")
+    return tmp_path / "db"
+
+
+def make_request(database, is_own):
+    copy = database.with_name("copy") if is_own else database
+    if is_own:
+        shutil.copytree(database, copy, ignore=shutil.ignore_patterns("*.kept"))
+    return CheckRequest(copy, 1, database.with_name("scratch"), original=database if is_own else None)
+
+
+@pytest.mark.parametrize("is_own", [False, True], ids=["snapshot", "own database"])
+@pytest.mark.parametrize("content", [b"?chunk?", b"-chank-"])
+def test_only_the_used_part_of_a_blob_file_counts_and_no_blob_file_is_copied(database, is_own, content):
+    next(database.glob("*.kept")).write_bytes(content)
+    damage = check_files(request := make_request(database, is_own))
+    assert (damage.tables, bool(damage.data)) == ("", b"chunk" not in content)
+    assert not list(request.scratch.glob("*.kept"))
+
+
+def test_a_finding_names_the_table_of_the_active_database(database):
+    request = make_request(database, is_own=True)
+    next(request.directory.glob("*.sst")).write_bytes(b"truncated")
+    assert f"{database}/" in check_files(request).tables
+
+
+@pytest.mark.skipif(not hasattr(os, "posix_fadvise"), reason="needs Linux")
+def test_the_own_files_are_evicted_from_the_page_cache_in_whole_pages(database, monkeypatch):
+    """Linux keeps a page that the range covers only in part. A length of 0 means the whole file."""
+    monkeypatch.setattr("os.posix_fadvise", advise := Mock())
+    check_files(make_request(database, is_own=True))
+    chunk, *small_files = (each.args[1:3] for each in advise.mock_calls if each.args[3] == os.POSIX_FADV_DONTNEED)
+    assert chunk[0] == 0 and chunk[1] >= mmap.PAGESIZE and set(small_files) == {(0, 0)}
