@@ -627,20 +627,22 @@ class Revision(_message.Message):
     def __init__(self, tid: _Optional[bytes] = ..., user: _Optional[bytes] = ..., description: _Optional[bytes] = ..., extension: _Optional[bytes] = ..., size: _Optional[int] = ..., no_data: _Optional[bool] = ...) -> None: ...
 
 class ReadBarrier(_message.Message):
-    __slots__ = ("known", "local", "all_databases", "with_position", "witnesses", "term_only")
+    __slots__ = ("known", "local", "all_databases", "with_position", "witnesses", "term_only", "needs_primary")
     KNOWN_FIELD_NUMBER: _ClassVar[int]
     LOCAL_FIELD_NUMBER: _ClassVar[int]
     ALL_DATABASES_FIELD_NUMBER: _ClassVar[int]
     WITH_POSITION_FIELD_NUMBER: _ClassVar[int]
     WITNESSES_FIELD_NUMBER: _ClassVar[int]
     TERM_ONLY_FIELD_NUMBER: _ClassVar[int]
+    NEEDS_PRIMARY_FIELD_NUMBER: _ClassVar[int]
     known: bytes
     local: bool
     all_databases: bool
     with_position: bool
     witnesses: _containers.RepeatedScalarFieldContainer[int]
     term_only: bool
-    def __init__(self, known: _Optional[bytes] = ..., local: _Optional[bool] = ..., all_databases: _Optional[bool] = ..., with_position: _Optional[bool] = ..., witnesses: _Optional[_Iterable[int]] = ..., term_only: _Optional[bool] = ...) -> None: ...
+    needs_primary: bool
+    def __init__(self, known: _Optional[bytes] = ..., local: _Optional[bool] = ..., all_databases: _Optional[bool] = ..., with_position: _Optional[bool] = ..., witnesses: _Optional[_Iterable[int]] = ..., term_only: _Optional[bool] = ..., needs_primary: _Optional[bool] = ...) -> None: ...
 
 class ReadPoint(_message.Message):
     __slots__ = ("last_tid", "databases", "position", "filled_to", "node_id", "leader")

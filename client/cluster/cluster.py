@@ -643,17 +643,18 @@ class Cluster:
             with suppress(TimeoutError):
                 launched.wait(YIELD_TIMEOUT_SECONDS)
 
-    def read_point(self, timeout: float | None = None) -> bytes:
+    def read_point(self, timeout: float | None = None, *, needs_primary: bool = False) -> bytes:
         """Return the latest tid committed before this call (ReadIndex).
 
-        When this method returns, all invalidations up to that tid are in the invalidation queue.
+        When this method returns, all invalidations up to that tid are in the invalidation queue. With
+        `needs_primary`, it waits while the client is at a fenced or secondary site.
         """
-        call = Call("read_barrier", pb.ReadBarrier())
+        call = Call("read_barrier", pb.ReadBarrier(needs_primary=needs_primary))
         seconds = self.wait_timeout if timeout is None else timeout
         flow = reads.read_flow(self.context, call, Z64, seconds, leader_first=True)
         return self._run(call.kind, flow)[0].read_point.last_tid
 
-    def read_point_direct(self) -> bytes:
+    def read_point_direct(self, *, needs_primary: bool = False) -> bytes:
         """Like `read_point`, but use a direct stream, so the invalidations up to the tid may not have arrived yet.
 
         Returns b"" if no direct stream provides the tid.
@@ -661,7 +662,7 @@ class Cluster:
         if self._catch_up.is_needed:  # only a response on the session stream ends the batching
             return b""
         epoch = self.invalidations.accepted_epoch
-        tid = self._direct.read_point(self.invalidations.latest)
+        tid = self._direct.read_point(self.invalidations.latest, needs_primary=needs_primary)
         return tid if epoch == self.invalidations.accepted_epoch else b""
 
     def fetch_delayed_invalidations(self) -> bool:
@@ -708,12 +709,15 @@ class Cluster:
         self._publish_metrics_if_due(now)
         return False
 
-    def deliver_linearizable(self, timeout: float) -> None:
-        """Like `deliver_latest`, but raise ClientDisconnected if no leader responds within `wait_timeout`."""
-        started = time.perf_counter()
-        if tid := self.read_point_direct():
+    def deliver_linearizable(self, timeout: float, *, spans_sites: bool) -> None:
+        """Like `deliver_latest`, but raise ClientDisconnected if no leader responds within `wait_timeout`.
+
+        With `spans_sites`, a client that has two sites accepts only the leader of the primary site.
+        """
+        started, needs_primary = time.perf_counter(), spans_sites and self.context.has_other_site
+        if tid := self.read_point_direct(needs_primary=needs_primary):
             self._record_latency("read_barrier", started)
-        self.invalidations.wait_for(tid or self.read_point(), timeout)
+        self.invalidations.wait_for(tid or self.read_point(needs_primary=needs_primary), timeout)
 
     def _query_latest_tid(self, result: Result[tuple[pb.Event, str]]) -> None:
         call = Call("read_barrier", pb.ReadBarrier())

@@ -106,12 +106,12 @@ class EmbeddedCluster(Cluster):
             else None
         )
 
-    def read_point(self, timeout: float | None = None) -> bytes:
-        """See `Cluster.read_point`."""
+    def read_point(self, timeout: float | None = None, *, needs_primary: bool = False) -> bytes:
+        """See `Cluster.read_point`. A directory has no other site."""
         loads = self._replicas.loads()
         return super().read_point(timeout) if loads is None else loads.latest_tid()
 
-    def read_point_direct(self) -> bytes:
+    def read_point_direct(self, *, needs_primary: bool = False) -> bytes:
         """See `Cluster.read_point_direct`."""
         loads = self._replicas.loads()
         return super().read_point_direct() if loads is None else loads.latest_tid()

@@ -374,3 +374,30 @@ def test_invalid_other_site_options(tmp_path: Path, nobody: str) -> None:
     ):
         with pytest.raises(ValueError, match=text):
             ClientStorage(addresses, **options)
+
+
+@pytest.mark.parametrize("role", ["fenced", "secondary"])
+def test_only_the_primary_site_answers_a_linearizable_read(sites: Sites, role: str) -> None:
+    """The clients cannot reach the promoted site. Those with another mode or with only one site keep reading."""
+    sites.change()
+    strict, lenient = (sites.storage(consistency=mode) for mode in ("linearizable", "latest"))
+    old = commit(strict, {z64: (z64, b"1")})
+    for _ in range(20):  # opens a direct stream
+        strict.sync()
+    sites.first.link.cut()
+    sites.change_back()
+    if role == "secondary":
+        Replicator(sites.first_cluster, sites.second_cluster, sites.first.addresses).begin()
+    strict.cluster.wait_timeout = 0.5
+    with pytest.raises(ClientDisconnected):
+        strict.sync()
+    with closing(ClientStorage(sites.second.addresses, consistency="linearizable")) as local:
+        for storage in (local, lenient):
+            storage.sync()
+            assert storage.lastTransaction() == old
+    strict.cluster.wait_timeout = 30
+    with ThreadPoolExecutor(1) as pool:
+        waiting = pool.submit(strict.sync)
+        sites.first.link.reconnect()
+        waiting.result()
+    assert not sites.is_at_second(strict)

@@ -232,7 +232,7 @@ def test_an_unknown_outcome_is_looked_up_only_after_a_rollback(made, epoch):
 
 @pytest.mark.parametrize("obstacle", ["", "batching", "rollback"])
 def test_a_direct_read_point_is_not_used_across_a_rollback(made, obstacle):
-    def read_point(known):
+    def read_point(known, needs_primary):
         made.invalidations.accepted_epoch += obstacle == "rollback"
         return NEWER
 

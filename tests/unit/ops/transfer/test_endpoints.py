@@ -213,7 +213,7 @@ def test_a_file_makes_only_an_unreadable_record_a_blob(tmp_path, data, has_file,
 
 
 def test_a_cluster_is_read_without_a_majority_only_on_request(tmp_path, nodes, monkeypatch):
-    def mock_lost_majority(cluster, timeout=None):
+    def mock_lost_majority(cluster, timeout=None, needs_primary=False):
         raise ClientDisconnected("no leader")
 
     run_import(path := write_history(tmp_path / "Data.fs", "1: 0"), nodes.addresses)
