@@ -1,7 +1,7 @@
-"""Fuzzes the project's own parsers, one target at a time. Needs Linux and `pip install atheris`.
+"""Fuzzes the project's own parsers, in one process at a time. Needs Linux and `pip install atheris`.
 
     python -m tests.campaigns.fuzz [TARGET ...] [--seconds 120] [--findings build/fuzz]
-    python -m tests.campaigns.fuzz TARGET --replay FILE
+    python -m tests.campaigns.fuzz --replay FILE
 
 A finding is an error that the parser does not allow, a wrong result, or excessive use of time or memory. The first
 input of each kind of finding is saved, and the run continues. Exits with status 0 if there is no finding.
@@ -14,16 +14,17 @@ import multiprocessing
 import tempfile
 from pathlib import Path
 
-from tests.campaigns.fuzz.targets import TARGETS, Target
+from tests.campaigns.fuzz.harness import Harness
+from tests.campaigns.fuzz.targets import HARNESSES, TARGETS
 
 
-def run_target(name: str, seconds: float, findings: Path) -> bool:
-    """Fuzz a target in a child process, because libFuzzer never returns. Return whether the target has passed."""
+def run_harness(cls: type[Harness], seconds: float, findings: Path) -> bool:
+    """Fuzz in a child process, because libFuzzer never returns. Return whether the harness has passed."""
     from tests.campaigns.fuzz.runner import fuzz  # a replay needs no atheris
 
     with tempfile.TemporaryDirectory(prefix="raftstorage-fuzz-") as directory:
-        arguments = name, seconds, Path(directory), findings
-        child = multiprocessing.get_context("spawn").Process(target=fuzz, args=arguments, daemon=True)
+        arguments = cls, seconds, Path(directory), findings
+        child = multiprocessing.get_context("fork").Process(target=fuzz, args=arguments, daemon=True)
         child.start()
         child.join()
     return child.exitcode == 0
@@ -39,15 +40,20 @@ def main() -> None:
     if unknown := [name for name in options.targets if name not in TARGETS]:
         parser.error(f"unknown target {unknown[0]!r}: choose from {', '.join(TARGETS)}")
     if options.replay:
-        if len(options.targets) != 1:
-            parser.error("--replay needs exactly one target")
+        if (cls := HARNESSES.get(options.replay.name.partition("-")[0])) is None:
+            parser.error(f"cannot replay {options.replay}: its name must begin with a harness, as in Records-1")
         with tempfile.TemporaryDirectory() as directory:
-            is_accepted = Target(options.targets[0], Path(directory)).execute(options.replay.read_bytes())
+            is_accepted = cls(Path(directory)).execute(options.replay.read_bytes())
         print(f"no finding: the input is {'accepted' if is_accepted else 'refused'}")
         return
     options.findings.mkdir(parents=True, exist_ok=True)
-    names = options.targets or TARGETS
-    if failed := [name for name in names if not run_target(name, options.seconds, options.findings)]:
+    failed = [
+        f"{name} ({cls.__name__})"
+        for name in options.targets or TARGETS
+        for cls in TARGETS[name]
+        if not run_harness(cls, options.seconds / len(TARGETS[name]), options.findings)
+    ]
+    if failed:
         raise SystemExit(f"failed: {', '.join(failed)}. The inputs are in {options.findings}")
 
 

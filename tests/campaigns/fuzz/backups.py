@@ -110,6 +110,7 @@ class Frames(Harness):
 
     modules = ("client.backup.segment",)
     allowed_errors = ValueError, IndexError, KeyError
+    has_json = True
 
     def __init__(self, directory: Path) -> None:
         segments = [write_segment(items) for items in (ITEMS, *([item] for item in ITEMS))]
@@ -171,6 +172,7 @@ class Manifests(Harness):
 
     modules = "client.backup.manifest", "client.backup.name_record"
     allowed_errors = (BackupError,)
+    has_json = True
 
     def __init__(self, directory: Path) -> None:
         self._path, self._store = directory / MANIFEST.file_name, DirectoryStore(directory)
@@ -187,6 +189,7 @@ class Cuts(Harness):
 
     modules = "client.backup.cuts", "client.backup.manifest", "client.backup.name_record"
     allowed_errors = (BackupError,)
+    has_json = True
 
     def __init__(self, directory: Path) -> None:
         self._cuts = CutFiles(DirectoryStore(directory))

@@ -20,11 +20,13 @@ class Harness(ABC):
         modules: The modules, within `raftstorage`, whose coverage guides the fuzzer.
         allowed_errors: The errors with which the parser may refuse an input.
         seeds: Inputs that the parser must accept.
+        has_json: Whether to replace whole JSON values too, because most changes of bytes only break the syntax.
     """
 
     modules: tuple[str, ...]
     allowed_errors: tuple[type[Exception], ...]
     seeds: Sequence[bytes]
+    has_json = False
     max_input_bytes = 4096
 
     @abstractmethod
@@ -33,6 +35,13 @@ class Harness(ABC):
     @abstractmethod
     def check(self, data: bytes) -> bool:
         """Return whether the parser has accepted the input. Raises AssertionError for a wrong result."""
+
+    def execute(self, data: bytes) -> bool:
+        """Like `check`, but return False for an allowed error. Any exception is a finding."""
+        try:
+            return self.check(data)
+        except self.allowed_errors:
+            return False
 
 
 class DamageHarness(Harness):

@@ -120,6 +120,7 @@ class Memberships(Harness):
 
     modules = ("node.raft.membership",)
     allowed_errors = (ValueError,)
+    has_json = True
 
     def __init__(self, directory: Path) -> None:
         initial = Membership.initial({1: "a:1", 2: "b:1"}, [3])
@@ -139,6 +140,7 @@ class CorruptionMarkers(Harness):
 
     modules = ("node.datadir.integrity_record",)
     allowed_errors = ()
+    has_json = True
 
     def __init__(self, directory: Path) -> None:
         self._directory = directory
@@ -161,6 +163,7 @@ class Timers(Harness):
 
     modules = ("node.upkeep.job_timers",)
     allowed_errors = ()
+    has_json = True
     _JOBS = "verify", "backup-try"
     _AGE_SECONDS = 86400
 

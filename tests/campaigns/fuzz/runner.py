@@ -1,4 +1,4 @@
-"""Runs one target under atheris, and records its findings."""
+"""Runs one harness under atheris, and records its findings."""
 
 from __future__ import annotations
 
@@ -6,23 +6,28 @@ import importlib
 import inspect
 import logging
 import os
+import random
+import re
 import resource
 import signal
 import time
 import traceback
 import warnings
+from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 
 import atheris
 
-from tests.campaigns.fuzz.targets import Target
+from tests.campaigns.fuzz.harness import Harness
 
 MAX_INPUT_CPU_SECONDS = 2.0
 MAX_MEMORY_BYTES = 2 << 30
 #: libFuzzer's own limit, in wall time, ends a loop in C code, where Python handles no signal.
 MAX_INPUT_WALL_SECONDS = 300
-#: Coverage gives no guidance inside `json`, which is written in C, so libFuzzer inserts these tokens.
-JSON_TOKENS = b"null", b"true", b"[]", b"{}", b'""', b"-1", b"e999", b"NaN", b"\\ud800", b"9" * 60, b"[" * 60
+#: A string that is not a key, a number, a constant, or an innermost array or object.
+JSON_VALUE = re.compile(rb'(?<=[:,\[ ])(?:"[^"]*"(?!:)|[\d.]+|null|true|false|\[[^\[\]]*\]|\{[^{}]*\})')
+UNUSUAL_VALUES = (*rb'null true [] [[]] {} "" "\ud800" 0 1 -1 1.0 -1e999 NaN'.split(), b"9" * 400, b"[" * 2000)
 
 
 class TooSlow(BaseException):
@@ -32,8 +37,9 @@ class TooSlow(BaseException):
 class Run:
     """Counts executions and findings, and exits the process after `seconds` of CPU time."""
 
-    def __init__(self, target: Target, seconds: float, findings: Path) -> None:
-        self._target = target
+    def __init__(self, harness: Harness, seconds: float, findings: Path) -> None:
+        self._harness = harness
+        self._name = type(harness).__name__
         self._seconds = seconds
         self._findings = findings
         self._saved: set[Path] = set()
@@ -44,13 +50,13 @@ class Run:
         self._executions += 1
         signal.setitimer(signal.ITIMER_PROF, MAX_INPUT_CPU_SECONDS)
         try:
-            self._accepted += self._target.execute(data)
+            self._accepted += self._harness.execute(data)
         except (Exception, TooSlow) as error:
             self._save_finding(data, error)
         signal.setitimer(signal.ITIMER_PROF, 0)
         if (seconds := time.process_time() - self._started_at) >= self._seconds:
             print(
-                f"{self._target.name}: {self._executions:,} executions in {seconds:.0f} CPU seconds, "
+                f"{self._name}: {self._executions:,} executions in {seconds:.0f} CPU seconds, "
                 f"{self._accepted:,} accepted, {len(self._saved)} findings",
                 flush=True,
             )
@@ -59,7 +65,7 @@ class Run:
     def _save_finding(self, data: bytes, error: BaseException) -> None:
         *_, (frame, line) = traceback.walk_tb(error.__traceback__)
         source = Path(frame.f_code.co_filename).stem
-        path = self._findings / f"{self._target.name}-{type(error).__name__}-{source}-{line}"
+        path = self._findings / f"{self._name}-{type(error).__name__}-{source}-{line}"
         if path not in self._saved:
             self._saved.add(path)
             path.write_bytes(data)
@@ -80,27 +86,35 @@ def raise_too_slow(*_: object) -> None:
     raise TooSlow
 
 
-def fuzz(name: str, seconds: float, directory: Path, findings: Path) -> None:
-    """Fuzz a target in the empty `directory`. Exits the process, with status 0 if there is no finding."""
+def mutate_json(seeds: Sequence[bytes], data: bytes, max_bytes: int, random_seed: int) -> bytes:
+    """Replace one JSON value, or in half of the calls apply libFuzzer's own mutations."""
+    rng = random.Random(random_seed)
+    data = rng.choice([data, rng.choice(seeds)])  # most of the corpus is no longer JSON
+    if rng.random() < 0.5 and (value := JSON_VALUE.search(data, rng.randint(0, len(data)))):
+        return (data[: value.start()] + rng.choice(UNUSUAL_VALUES) + data[value.end() :])[:max_bytes]
+    return atheris.Mutate(data, max_bytes)
+
+
+def fuzz(cls: type[Harness], seconds: float, directory: Path, findings: Path) -> None:
+    """Fuzz a harness in the empty `directory`. Exits the process, with status 0 if there is no finding."""
     logging.disable()
     warnings.simplefilter("ignore")
-    target = Target(name, directory)
-    for module in target.modules:
-        instrument_module(module)
+    (directory / "files").mkdir()
+    name, harness = cls.__name__, cls(directory / "files")
+    for module in harness.modules:
+        instrument_module(f"raftstorage.{module}")
     (corpus := directory / "corpus").mkdir()
-    for number, seed in enumerate(target.seeds):
+    for number, seed in enumerate(harness.seeds):
         (corpus / str(number)).write_bytes(seed)
-    escaped = ("".join(f"\\x{byte:02x}" for byte in token) for token in JSON_TOKENS)
-    (dictionary := directory / "dictionary").write_text("".join(f'"{token}"\n' for token in escaped))
     resource.setrlimit(resource.RLIMIT_DATA, (MAX_MEMORY_BYTES, MAX_MEMORY_BYTES))
     signal.signal(signal.SIGPROF, raise_too_slow)
     flags = [
         f"-artifact_prefix={findings}/{name}-",
-        f"-dict={dictionary}",
-        f"-max_len={target.max_input_bytes}",
+        f"-max_len={harness.max_input_bytes}",
         f"-timeout={MAX_INPUT_WALL_SECONDS}",
         "-len_control=0",
         "-verbosity=0",
     ]
-    atheris.Setup([name, str(corpus), *flags], Run(target, seconds, findings).execute)
+    mutator = {"custom_mutator": partial(mutate_json, harness.seeds)} if harness.has_json else {}
+    atheris.Setup([name, str(corpus), *flags], Run(harness, seconds, findings).execute, **mutator)
     atheris.Fuzz()

@@ -1,8 +1,6 @@
-"""The table of fuzz targets. A target consists of related harnesses, which share its CPU time."""
+"""The table of fuzz targets. A target consists of related harnesses, which share its CPU time equally."""
 
 from __future__ import annotations
-
-from pathlib import Path
 
 from tests.campaigns.fuzz import backups, files, http2, node_state, peers, records
 from tests.campaigns.fuzz.harness import Harness
@@ -21,25 +19,4 @@ TARGETS: dict[str, tuple[type[Harness], ...]] = {
     "manifests": (backups.DamagedManifest, backups.Manifests, backups.Cuts),
     "age": (backups.EncryptedFiles,),
 }
-
-
-class Target:
-    """A row of TARGETS, with its files in `directory`. The first byte of an input selects the harness."""
-
-    def __init__(self, name: str, directory: Path) -> None:
-        self.name = name
-        self._harnesses: list[Harness] = []
-        for cls in TARGETS[name]:
-            (directory / cls.__name__).mkdir()
-            self._harnesses.append(cls(directory / cls.__name__))
-        self.seeds = [bytes([number]) + seed for number, each in enumerate(self._harnesses) for seed in each.seeds]
-        self.modules = sorted({f"raftstorage.{module}" for each in self._harnesses for module in each.modules})
-        self.max_input_bytes = 1 + max(each.max_input_bytes for each in self._harnesses)
-
-    def execute(self, data: bytes) -> bool:
-        """Return whether the parser has accepted the input. Any exception is a finding."""
-        harness = self._harnesses[int.from_bytes(data[:1]) % len(self._harnesses)]
-        try:
-            return harness.check(data[1 : 1 + harness.max_input_bytes])
-        except harness.allowed_errors:
-            return False
+HARNESSES = {cls.__name__: cls for classes in TARGETS.values() for cls in classes}

@@ -4,12 +4,12 @@ from importlib.util import find_spec
 
 import pytest
 
-from tests.campaigns.fuzz.targets import TARGETS, Target
+from tests.campaigns.fuzz.targets import HARNESSES
 
 
-@pytest.mark.parametrize("name", TARGETS)
-def test_a_target_accepts_its_seeds(name, tmp_path):
-    target = Target(name, tmp_path)
-    assert target.seeds
-    assert [seed for seed in target.seeds if not target.execute(seed)] == []
-    assert [module for module in target.modules if not find_spec(module)] == []
+@pytest.mark.parametrize("name", HARNESSES)
+def test_a_harness_accepts_its_seeds(name, tmp_path):
+    harness = HARNESSES[name](tmp_path)
+    assert harness.seeds
+    assert [seed for seed in harness.seeds if not harness.execute(seed)] == []
+    assert [module for module in harness.modules if not find_spec(f"raftstorage.{module}")] == []
