@@ -8,10 +8,8 @@ from __future__ import annotations
 
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.site_role import UNFINISHED_COPY, SiteRole
-from raftstorage.proto.sites import BACKUP_PREFIX, is_backup
+from raftstorage.proto.sites import HIDDEN_BACKUP, is_backup
 
-#: Clients recognize this as a backup, which may lag more than a cluster, but no store has this scheme.
-HIDDEN_BACKUP = f"{BACKUP_PREFIX}hidden://by-the-operator"
 HIDDEN_ERROR = "the operator can see the reason"
 #: Records who reported an error. `SiteRole.tenant` does not, because an error outlasts a change of the source.
 _TENANT_ERROR_PREFIX = "a tenant's follower reports: "

@@ -34,7 +34,7 @@ from raftstorage.proto.addresses import split_database
 from raftstorage.proto.databases import is_default_name
 from raftstorage.proto.epochs import NO_POSITION
 from raftstorage.proto.site_role import SiteRole
-from raftstorage.proto.sites import BACKUP_PREFIX, is_backup
+from raftstorage.proto.sites import BACKUP_PREFIX, HIDDEN_BACKUP, is_backup
 from raftstorage.proto.storage_pb2 import Stand
 from raftstorage.proto.tids import Z64, format_tid_time, seconds_to_tid
 from raftstorage.proto.transport.tls import client_access
@@ -140,6 +140,12 @@ def _promote_database(cluster: Cluster, site: str, connect: Connect, *, force: b
         following = role.following
         if is_backup(role.site) and distrust:
             echo(f"warning: {role.site} may have more transactions, but is not read: {distrust}", err=True)
+        elif role.site == HIDDEN_BACKUP:
+            echo(
+                "warning: the backup may contain transactions that this cluster is missing. It is not read, "
+                "because only the operator can see its location. Ask the operator to keep that backup",
+                err=True,
+            )
         elif is_backup(role.site):
             following = _replicate_rest_of_backup(cluster, role.site, following, force=force)
         _promote_secondary(cluster, other, site, following, force=force, gone=gone, connect=connect)

@@ -147,6 +147,6 @@ def test_a_tenant_promotes_a_site_that_follows_a_backup(site, tmp_path, owner):
     run("operator", "primary", "backup", str(tmp_path / "secret"))
     output = run("tenant", "shop", "promote", "--force", "--json")
     is_own = owner == "tenant"
-    assert ("secret" in output, "may contain transactions" in output) == (is_own, not is_own), output
+    assert ("secret" in output, "Ask the operator" in output) == (is_own, not is_own), output
     assert ("late" in read(site.hosting.database("shop", tls=site.tls["tenant"]))) == is_own
     assert get_site_role(site.clusters["operator"]).site == source
