@@ -16,6 +16,7 @@ from raftstorage.ops.backups import job, set_job
 from raftstorage.ops.backups.cleanup import GRACE_SECONDS
 from raftstorage.ops.backups.job import BackupJob
 from raftstorage.ops.backups.prune import Retention, prune
+from raftstorage.ops.backups.writer import back_up
 from raftstorage.ops.cli import app
 from raftstorage.proto.stores import retries
 from typer.testing import CliRunner
@@ -200,3 +201,10 @@ def test_the_job_of_one_database_outlasts_a_rejected_blob_but_no_refusal(site):
     assert done.exit_code == 1 and "a mock refusal" in done.output
     assert (count_uploads(site), is_reported) == (BLOBS + 1, [True, True, True, False])
     assert_restorable(site)
+
+
+def test_an_undisturbed_first_run_does_not_check_its_uploads(site):
+    site.bucket.max_upload_bytes = math.inf
+    site.bucket.counts.clear()
+    assert back_up(Archive(open_store(f"{LOCATION}-new")), site.db.storage.cluster).blobs > BLOBS
+    assert site.bucket.counts["HEAD"] < BLOBS
