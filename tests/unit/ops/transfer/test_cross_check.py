@@ -11,9 +11,11 @@ from BTrees.OOBTree import OOBTree
 from raftstorage.client import ClientStorage
 from raftstorage.client.cluster.calls import admin
 from raftstorage.ops.output.errors import CommandError
+from raftstorage.ops.transfer.clusters import ClusterEndpoint
 from raftstorage.ops.transfer.copy import verify_copy
 from raftstorage.ops.transfer.transactions import TransactionProxy
 from ZODB.blob import Blob
+from ZODB.Connection import TransactionMetaData
 from ZODB.FileStorage import FileStorage
 from ZODB.interfaces import IStorageCurrentRecordIteration, IStorageIteration
 from ZODB.POSException import POSKeyError
@@ -237,3 +239,31 @@ def test_a_refusal_by_the_comparison_of_a_later_run_lasts_too(run, monkeypatch):
     for source in (storage, MockStorage(has_index=True)):
         with pytest.raises(CommandError, match=r"omitted|differs"):
             run(source)
+
+
+def test_garbage_that_the_target_collects_during_the_run_is_exempt(run, monkeypatch):
+    def pack(source, target, outcome):
+        admin.pack(target.storage.cluster, make_tid(2), True)
+
+    write_history(FILE, "1: 0; 2: 0 1")
+    run(MockStorage(has_index=True))
+    monkeypatch.setattr("raftstorage.ops.transfer.copy.copy_settings", pack)
+    assert run(MockStorage(has_index=True), verify=True).lacks_garbage
+
+
+def test_a_failed_check_does_not_lock_out_an_application_that_has_taken_over(run, db_address):
+    def commit_and_fail(oid):
+        with closing(ClientStorage(db_address)) as application:
+            application.tpc_begin(transaction := TransactionMetaData())
+            application.store(p64(0), make_tid(1), pickle_references(), "", transaction)
+            application.tpc_vote(transaction)
+            application.tpc_finish(transaction)
+        raise OSError("mock failure")
+
+    write_history(FILE, "1: 0")
+    run(MockStorage())
+    (storage := MockStorage()).load = commit_and_fail
+    with pytest.raises(CommandError, match="mock failure"):
+        run(storage, verify=True)
+    with ClusterEndpoint(db_address, 30) as cluster:
+        assert cluster.is_copy_finished()

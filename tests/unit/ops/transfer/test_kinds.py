@@ -6,11 +6,14 @@ from unittest.mock import Mock
 
 import pytest
 from raftstorage.client import ClientStorage
+from raftstorage.ops.transfer.cross_check import read_index
 from raftstorage.ops.transfer.kinds import Family, identify_storage
+from raftstorage.ops.transfer.opening import open_target
 from ZODB.DemoStorage import DemoStorage
 from ZODB.FileStorage import FileStorage
-from ZODB.interfaces import IStorageCurrentRecordIteration
+from ZODB.interfaces import IStorageCurrentRecordIteration, IStorageRestoreable
 from ZODB.MappingStorage import MappingStorage
+from ZODB.POSException import POSKeyError
 from ZODB.utils import p64
 from zope.interface import directlyProvides
 
@@ -74,3 +77,35 @@ def test_a_demo_storage_loads_from_its_changes_and_then_from_its_base(tmp_path):
 def test_a_storage_needs_neither_load_nor_clear_caches():
     storage = make_mock("zodb_pgjsonb", loadBefore=Mock(return_value=(b"data", make_tid(1), None)))
     assert identify_storage(storage).load(p64(0)) == (b"data", make_tid(1))
+
+
+def test_a_server_with_relstorage_is_asked_to_load_only_what_exists():
+    history = Mock(side_effect=[[{"size": 4}], [{"size": 0}]])
+    load = Mock(return_value=(b"data", make_tid(1)))
+    kind = identify_storage(make_zeo(("relstorage.interfaces", "IRelStorage"), history=history, load=load))
+    assert kind.load(p64(0)) == (b"data", make_tid(1))
+    with pytest.raises(POSKeyError):
+        kind.load(p64(1))
+
+
+def test_relstorage_gives_its_wrapper_no_none_for_a_deleted_object():
+    read_next = Mock(return_value=(p64(1), make_tid(1), None, None))
+    storage = make_mock("relstorage.storage", declares_index=True, record_iternext=read_next)
+    assert identify_storage(storage).inner.record_iternext()[2] == b""
+
+
+def test_the_index_advances_past_deleted_objects_whichever_oid_their_errors_name():
+    found = p64(2), make_tid(1), b"data"
+    read_next = Mock(side_effect=[POSKeyError(p64(0)), POSKeyError(p64(0)), (*found, None)])
+    assert list(read_index(Mock(storage=Mock(record_iternext=read_next)))) == [found]
+    assert [each.args[0] for each in read_next.mock_calls] == [None, p64(1), p64(2)]
+
+
+@pytest.mark.parametrize(("module", "warns"), [("relstorage", False), ("zodb_pgjsonb", True), ("unknown", True)])
+def test_an_untested_target_gets_a_warning(module, warns, monkeypatch, capsys):
+    storage = make_mock(module, close=Mock(), lastTransaction=lambda self: None)
+    directlyProvides(storage, IStorageRestoreable)
+    monkeypatch.setattr("raftstorage.ops.transfer.opening.open_storage", lambda *_: storage)
+    with open_target("mock://") as target:
+        assert target.last_tid() == p64(0)
+    assert ("untested kind of storage" in capsys.readouterr().err) == warns

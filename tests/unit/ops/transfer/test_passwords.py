@@ -4,7 +4,7 @@ import logging
 
 import pytest
 from raftstorage.ops.output.errors import CommandError
-from raftstorage.ops.transfer.passwords import hide_passwords, mask_location
+from raftstorage.ops.transfer.passwords import hide_passwords, mask_error, mask_location
 
 from tests.support.commands import run_command
 from tests.unit.ops.transfer.files import run_import
@@ -67,3 +67,8 @@ def test_a_driver_cannot_raise_or_log_a_part_of_a_password(error, exit_code, con
     assert capsys.readouterr().err == 'cannot connect: missing "=" after "***"\n'
     with pytest.raises(error), hide_passwords(location):
         raise error("unrelated")
+
+
+def test_a_file_may_include_itself_and_have_an_empty_password(tmp_path):
+    (path := tmp_path / "storage.conf").write_text("%include storage.conf\npassword Hunter2\nsecret  \n")
+    assert mask_error("rejected: Hunter2.", str(path)) == "rejected: ***."
