@@ -6,9 +6,10 @@ from unittest.mock import Mock
 
 import pytest
 from raftstorage.client import ClientStorage
+from raftstorage.ops.output.errors import CommandError
 from raftstorage.ops.transfer.cross_check import read_index
 from raftstorage.ops.transfer.kinds import Family, identify_storage
-from raftstorage.ops.transfer.opening import open_target
+from raftstorage.ops.transfer.opening import open_source, open_target
 from ZODB.DemoStorage import DemoStorage
 from ZODB.FileStorage import FileStorage
 from ZODB.interfaces import IStorageCurrentRecordIteration, IStorageRestoreable
@@ -109,3 +110,23 @@ def test_an_untested_target_gets_a_warning(module, warns, monkeypatch, capsys):
     with open_target("mock://") as target:
         assert target.last_tid() == p64(0)
     assert ("untested kind of storage" in capsys.readouterr().err) == warns
+
+
+@pytest.mark.parametrize("supports_undo", [False, True])
+def test_pgjsonb_keeps_history_if_it_supports_undo(supports_undo):
+    storage = make_mock("zodb_pgjsonb", supportsUndo=lambda self: supports_undo)
+    assert identify_storage(storage).keeps_history == supports_undo
+
+
+def test_a_file_storage_is_a_tested_source(tmp_path, capsys):
+    (blobs := tmp_path / "blobs").mkdir()
+    with open_source(f"file://{write_history(tmp_path / 'Data.fs', '1: 0')}", blobs) as source:
+        assert source.kind.has_own_reader and source.open_blob and not capsys.readouterr().err
+
+
+def test_a_source_without_an_iterator_is_refused(monkeypatch):
+    storage = make_mock("unknown", close=Mock())
+    monkeypatch.setattr("raftstorage.ops.transfer.opening.open_storage", lambda *_: storage)
+    with pytest.raises(CommandError, match="has no iterator"):
+        open_source("mock://")
+    assert storage.close.called

@@ -53,12 +53,13 @@ def test_a_receipt_for_another_state_does_not_hide_a_missing_blob(origin, addres
 
 
 @pytest.mark.parametrize(("saved", "verify"), [(None, False), ([], True)], ids=["older receipt", "verify"])
-def test_damage_outside_the_samples_is_found_although_the_receipt_lacks_it(saved, verify, address, monkeypatch):
+def test_damage_outside_the_samples_is_reported_whatever_the_receipt_lists(saved, verify, address, monkeypatch):
     monkeypatch.setattr("raftstorage.ops.transfer.resume.OVERLAP_TRANSACTIONS", 1)
     data = bytearray(write_history(FILE, "; ".join(f"{number}: 0" for number in range(8))).read_bytes())
     records = [record for transaction in FileIterator(str(FILE)) for record in transaction]
     data[records[3].pos + 31] ^= 1  # the position of its transaction
     FILE.write_bytes(data)
     (problem,) = run_import(FILE, address).problems
+    assert run_import(FILE, address).problems == [problem]
     RECEIPT.write_text(json.dumps(json.loads(RECEIPT.read_text()) | {"corruptions": saved}))
     assert run_import(FILE, address, verify=verify).problems == [problem]

@@ -31,10 +31,13 @@ class DecompressedTransaction(TransactionProxy):
         ("0: 1; 1: 0; 2: 1; 3: 1- 2", (1,), "plain", "deleted objects"),
         ("1: 0; 2: 1; 3: 1-", (), "decompressing", "compresses them"),
         ("1: 0; 2: 1; 3: 2", (2,), "decompressing", "has omitted"),
+        ("1p: 0; 2p: 1; 3: 2", (), "decompressing", "deleted objects"),
+        ("1: 0; 2: 1; 3: 2", (), "decompressing, with sizes in extensions", "deleted objects"),
     ],
 )
 def test_new_transactions_after_1_and_up_to_3(tmp_path, history, skipped, server, expected):
-    storage, has_wrapper = FileStorage(str(write_history(tmp_path / "Data.fs", history))), server != "plain"
+    path = write_history(tmp_path / "Data.fs", history, extension={"size": 1} if "sizes" in server else None)
+    storage, has_wrapper = FileStorage(str(path)), server != "plain"
     sent = (each for each in storage.iterator(make_tid(1), make_tid(3)) if each.tid not in map(make_tid, skipped))
     storage.iterator = mock.Mock(
         return_value=(DecompressedTransaction(each, growth=b"x" * has_wrapper) for each in sent)
