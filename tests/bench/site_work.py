@@ -137,8 +137,6 @@ def main(
         return {name: measure for name, measure in rows.items() if only in name}
 
     plain = select({  # these run first, because Plone's connections would receive their invalidations
-        "One upload of 50 kB": measure_in_worker("ms", worker.time_uploads, 1, 40),
-        "Ten such uploads in one transaction": measure_in_worker("ms", worker.time_uploads, 10, 12),
         "Committing one small object": measure_in_worker("CPU µs", worker.measure_commits, 200),
         "Loading one object": measure_in_worker("CPU µs", worker.measure_loads, 1500),
     })  # fmt: skip

@@ -6,15 +6,13 @@ import os
 import random
 import tempfile
 import threading
-import time
 from contextlib import ExitStack, closing, suppress
 from pathlib import Path
-from statistics import median
 from typing import Any, NamedTuple
 
 import psutil
 import raftstorage.client
-import ZODB.blob
+import ZODB
 from persistent.mapping import PersistentMapping
 from raftstorage.ops.bench.postgresql import open_relstorage, postgresql_server
 from raftstorage.ops.bench.zeo import zeo_server
@@ -29,7 +27,7 @@ from tests.bench.harness import cpu_seconds
 from tests.bench.load_meter import LoadMeter
 
 ZEO, RELSTORAGE = "ZEO", "RelStorage"
-UPLOAD_BYTES, OBJECT_BYTES = 50_000, 200
+OBJECT_BYTES = 200
 #: Each editor changes this number of pages in their own folder.
 PAGES_PER_EDITOR = 4
 
@@ -98,19 +96,6 @@ def stop_servers() -> None:
 
 
 # ---- without Plone ----------------------------------------------------------------------------------------------
-
-
-def time_uploads(server: Server, blobs: int, transactions: int) -> float:
-    """Return the median milliseconds of a transaction that creates `blobs` blobs."""
-    with closing(ZODB.DB(server.open_storage())) as db:
-        seconds = []
-        for _ in range(transactions):
-            contents = [os.urandom(UPLOAD_BYTES) for _ in range(blobs)]
-            began = time.perf_counter()
-            with db.transaction() as connection:
-                connection.root()["uploads"] = list(map(ZODB.blob.Blob, contents))
-            seconds.append(time.perf_counter() - began)
-    return 1000 * median(seconds)
 
 
 def measure_commits(server: Server, count: int) -> float:
