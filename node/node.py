@@ -540,7 +540,7 @@ class Node:
             upkeep=lambda: self._supervisor.status(),  # the supervisor is created later
             installation=self._report_installation,
             on_verified=self._jobs.record_verification,
-            check_files=self._inspector.check_node,
+            check_files=self._inspector.verify_node,
             integrity=lambda: Integrity(finding=self._marker.finding, repairs=self._marker.repairs),
             zone=self._transfers.describe_zone,
             on_transfer_ordered=self._transfers.record_order,

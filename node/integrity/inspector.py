@@ -70,6 +70,15 @@ class Inspector:
                     marker.report(damage.finding)
         return damage.finding
 
+    async def verify_node(self) -> str:
+        """Like `check_node`, but if the check cannot run on a marked node, return the earlier finding."""
+        try:
+            return await self.check_node()
+        except CheckFailed as error:
+            if not self._marker.is_set:
+                raise
+            return f"{self._marker.finding} (found earlier; a new check has failed: {error})"
+
     async def record_result(self, damage: Damage, version: int) -> None:
         """Confirm or clear the mark, given all damage as of the marker's `version`. Raises CheckFailed."""
         if damage.finding:

@@ -43,6 +43,17 @@ def test_unchecked_files_are_not_called_intact_and_do_not_fail_the_command(mocks
     assert "only partly checked" in done.stdout and "no memory" in done.stdout
 
 
+def test_a_finding_fails_the_command_until_a_check_disproves_it(mocks, nodes):
+    def run_with(**check):
+        mocks.check.configure_mock(**check)
+        done = run_command("verify", "--cluster", nodes.addresses, timeout=SECONDS)
+        return done.returncode, "a bad sector" in done.stdout, "no memory" in done.stdout
+
+    assert run_with(return_value=Damage(tables="a bad sector")) == (1, True, False)
+    assert run_with(side_effect=CheckFailed("no memory")) == (1, True, True)
+    assert run_with(side_effect=None, return_value=Damage()) == (0, False, False)
+
+
 def test_a_drill_deletes_a_disk_only_after_one_successful_check(mocks, nodes):
     target = Mock(nodes=lambda: nodes.members)
     verify_nodes(target)
