@@ -213,7 +213,7 @@ SAFETY_AREAS = (
     Area(
         "integrity",
         "promise 6: finding, reporting, containing and repairing corrupt data",
-        Group("node/integrity node/datadir/integrity_record", "node/integrity"),
+        Group("node/integrity node/datadir/integrity_record", "node/integrity node/datadir/test_integrity_record"),
         Group("node/service/admin/verifier", "node/service/test_admin_verify node/integrity/test_containment"),
     ),
     Area(
@@ -298,7 +298,7 @@ SAFETY_AREAS = (
         "promises 1 to 4 for a node in the application's process",
         Group(
             "node/embedded/log_writer node/embedded/node node/embedded/reader node/embedded/service",
-            "node/embedded node/shutdown",
+            "node/embedded node/shutdown node/datadir/test_log_check",
         ),
     ),
     Area(

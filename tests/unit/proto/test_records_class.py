@@ -48,7 +48,7 @@ def test_an_instance_record_has_the_class_itself_and_no_wrapper():
     wanted, state = RecordClass(__name__, "Outer"), pickle.dumps({"size": Outer}, 3)
     record = pickle.dumps(Outer, 3) + state
     assert is_instance_record(record, wanted)
-    for other in (pickle.dumps(dict, 3) + state, b".z" + zlib.compress(record, 0), b""):
+    for other in (pickle.dumps(dict, 3) + state, b".z" + zlib.compress(record, 0), b"", b"Outer"):
         assert not is_instance_record(other, wanted)
     assert may_have_attribute(record, "size") and not may_have_attribute(record, "weight")
 

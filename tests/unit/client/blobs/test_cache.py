@@ -260,7 +260,8 @@ def test_a_file_storage_directory_is_not_used_as_a_cache(
 @pytest.mark.parametrize("can_sync", [True, False])
 def test_each_marker_of_a_lasting_directory_is_synced_once(opened, home, tmp_path, monkeypatch, can_sync):
     def mock_sync(descriptor):
-        synced.append(os.fstat(descriptor).st_size)
+        (path,) = (each for each in tmp_path.rglob("*") if os.path.samestat(each.stat(), os.fstat(descriptor)))
+        synced.append((path.name if path.parent == home else "staged", path.read_text()))
         if not can_sync:
             raise OSError(errno.EINVAL, "Invalid argument")
 
@@ -269,7 +270,8 @@ def test_each_marker_of_a_lasting_directory_is_synced_once(opened, home, tmp_pat
     opened(tmp_path / "temporary", is_temporary=True).check_timeline("first", ())
     for timeline in ("first", "first", "second"):
         opened().check_timeline(timeline, ["first"])
-    assert synced == [len(each) for each in (CLUSTER, (home / ".layout").read_text(), "first", "second")]
+    layout = (home / ".layout").read_text()
+    assert synced == [(".cluster", CLUSTER), (".layout", layout), (".history", "first"), ("staged", "second")]
 
 
 def test_a_marker_left_empty_by_a_power_failure_is_rewritten(

@@ -444,6 +444,15 @@ def test_a_file_with_a_corrupt_header_or_schema_is_replaced(
         assert current(loaded) == current(cache)
 
 
+def test_the_application_id_alone_identifies_a_corrupt_cache(path: Path) -> None:
+    path.parent.mkdir()
+    path.write_bytes(b"SQLite format 3".ljust(68, b"\0") + b"RSrc" + b"corrupt" * 100)
+    file = CacheFile.open(path)
+    assert file is not None
+    with closing(file):
+        assert file.load(RecordCache()) is None and file.save(filled(), "cluster")
+
+
 def test_a_full_disk_only_fails_the_save(
     file: CacheFile, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import sys
 from contextlib import nullcontext
 from unittest.mock import ANY, Mock, call
@@ -405,3 +406,20 @@ def test_threads_share_a_request_to_the_best_source_of_invalidations(event):
         catch_up.update()
         catch_up.start(result := Mock())
         assert not catch_up.is_needed and result.set_result.call_args_list == [call(is_connected)]
+
+
+@pytest.mark.parametrize("spans_sites", [False, True])
+@pytest.mark.parametrize("has_other_site", [False, True])
+def test_only_a_barrier_that_spans_two_sites_needs_the_primary(made, spans_sites, has_other_site):
+    made.context = made.context._replace(has_other_site=has_other_site)
+    made.read_point_direct, made.read_point = Mock(return_value=b""), Mock(return_value=made.invalidations.latest)
+    made.deliver_linearizable(1, spans_sites=spans_sites)
+    for query in (made.read_point_direct, made.read_point):
+        query.assert_called_once_with(needs_primary=spans_sites and has_other_site)
+
+
+@pytest.mark.parametrize(("voted_at", "limit"), [("a:1", 2), ("", math.inf)])
+def test_a_joint_commit_that_may_have_been_sent_before_outlasts_a_full_disk(made, voted_at, limit):
+    made.space_timeout = 2
+    made.launch_commit(b"id", b"body", voted_at, 5, "", pb.Joint(), Mock(), 0)
+    assert made._replicas.commit.call_args.kwargs["space_timeout"] == limit

@@ -358,3 +358,13 @@ def test_many_rollbacks_refuse_exactly_the_discarded_transactions(feed, seed) ->
         assert [each for each in tids if not queue.is_stale(each)] == history
         assert [each for each in tids if cache.is_still_valid(OID, each, None, tid_of(99))] == history
         assert [each for each in tids if cache.is_still_valid(OID, tid_of(1), each, tid_of(99))] == history
+
+
+def test_an_own_commit_can_reuse_the_last_discarded_tid(feed) -> None:
+    queue, _ = feed
+    queue.accept(tid_of(11), [])
+    queue.record_rollback(tid_of(10))
+    queue.last_transaction()
+    assert queue.is_stale(tid_of(11))
+    queue.record_own_commit(tid_of(11), tid_of(10), queue.epoch)
+    assert not queue.is_stale(tid_of(11))

@@ -35,10 +35,11 @@ class MemorySource:
 
 
 class UploadDriver(FlowDriver):
-    def begin(self, chunks: int) -> MemorySource:
+    def begin(self, chunks: int, **options: float) -> MemorySource:
         self.source = MemorySource(chunks * CHUNK)
         self.sent: list[Send] = []
-        self.note(self.start(Upload(self.context, self.source, UPLOAD, self.source.size, TIMEOUT_SECONDS).run()))
+        upload = Upload(self.context, self.source, UPLOAD, self.source.size, TIMEOUT_SECONDS, **options)
+        self.note(self.start(upload.run()))
         return self.source
 
     def note(self, send: Send | None) -> None:
@@ -210,6 +211,18 @@ def test_an_upload_without_progress_times_out(reason: int, error: type[Exception
             world.fail(reason, retry_after_ms=400)
             world.wake()
     assert TIMEOUT_SECONDS <= world.now - begun < TIMEOUT_SECONDS + 2
+
+
+def test_an_upload_to_a_full_cluster_backs_off_until_its_space_timeout() -> None:
+    world = UploadDriver()
+    world.begin(2, space_timeout=1.0)
+    begun = world.now
+    with pytest.raises(StorageFull):
+        for _ in range(100):
+            world.fill()
+            world.fail(pb.STORAGE_FULL, is_cluster_full=True)
+            world.wake()
+    assert world.now - begun == pytest.approx(1.0)
 
 
 def test_an_upload_times_out_although_each_attempt_rereads_the_file() -> None:

@@ -4,7 +4,7 @@ from itertools import product
 from unittest.mock import Mock
 
 import pytest
-from raftstorage.client.errors import BlobDamaged, DataCorrupt
+from raftstorage.client.errors import BlobDamaged, ClientDisconnected, DataCorrupt
 from raftstorage.client.routing.blobs import PIECE_BYTES, Download
 from raftstorage.client.routing.reads import load_flow
 from raftstorage.client.routing.retry import Call, Response, Signal
@@ -12,7 +12,7 @@ from raftstorage.proto import storage_pb2 as pb
 
 from tests.support.flows import RECORD, FlowDriver, failure
 
-OID, OTHER, TID = (number.to_bytes(8) for number in (0xAB, 0xCD, 0xEF))
+OID, OTHER, OLD_TID, TID = (number.to_bytes(8) for number in (0xAB, 0xCD, 0xEE, 0xEF))
 TIMEOUT_SECONDS, RECOVERY_SECONDS = 5, 3
 CORRUPT = pb.Event(failure=pb.Failure(reason=pb.INTERNAL, is_corrupt=True, oid=OID))
 INTACT = pb.Event(blob_data=pb.BlobData(data=b"x", size=1))
@@ -113,3 +113,32 @@ def test_a_blob_is_assembled_from_replicas_that_each_have_one_intact_piece():
         is_intact = send.address == "abc"[send.call.message.offset // PIECE_BYTES]
         send = driver.tell(Response(send.address, piece if is_intact else CORRUPT, send.attempt))
     assert [call.args[1] for call in sink.put.call_args_list] == ["a", "b", "c"]
+
+
+def test_a_timeout_does_not_blame_the_object_for_what_may_be_a_corrupt_sibling():
+    driver = FlowDriver()
+    send = driver.start(FLOWS["load"](driver))
+    driver.now += TIMEOUT_SECONDS
+    with pytest.raises(ClientDisconnected):
+        driver.tell(Response(send.address, CORRUPT, send.attempt))
+
+
+def test_a_report_after_another_internal_error_does_not_end_the_read():
+    driver = FlowDriver()
+    send = driver.start(FLOWS["serial"](driver))
+    for event in (*[failure(pb.INTERNAL)] * 3, CORRUPT, RECORD):
+        assert driver.result is None
+        send = send or driver.wake_until_sent()
+        send = driver.tell(Response(send.address, event, send.attempt))
+    assert driver.result == RECORD
+
+
+@pytest.mark.parametrize(
+    ("applied", "expected"), [(TID, (TID, [OTHER])), (OLD_TID, (OLD_TID, []))], ids=["current", "lagging"]
+)
+def test_only_a_lagging_replica_is_asked_for_less(applied, expected):
+    driver, request = FlowDriver(), pb.LoadBefore(oid=OID, at_least=TID, siblings=[OTHER])
+    for replica in driver.table.replicas.values():
+        replica.applied_tid = applied
+    sent = driver.start(load_flow(driver.context, request, TIMEOUT_SECONDS, lambda oid, tid: OLD_TID)).call.message
+    assert (sent.at_least, sent.siblings) == expected

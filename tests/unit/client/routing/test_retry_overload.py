@@ -151,6 +151,16 @@ def test_a_write_gets_its_whole_timeout_back_when_the_cluster_changes(
     assert world.now - begun == pytest.approx(5)
 
 
+def test_a_vote_fails_early_even_after_an_attempt_with_an_unknown_outcome() -> None:
+    world, full = FlowDriver(), retry_later(pb.STORAGE_FULL, 1000)
+    full.failure.is_cluster_full = True
+    begun = world.now
+    world.start(world.lead(committing=False, space_timeout=2))
+    with pytest.raises(errors.StorageFull):
+        respond_until_deadline(world, failure(pb.LEADERSHIP_LOST), full)
+    assert 2 <= world.now - begun < 3
+
+
 def test_a_commit_that_may_have_succeeded_is_not_reported_as_rejected() -> None:
     for fault in (StreamLost("a", 1), Response("a", failure(pb.LEADERSHIP_LOST), 1)):
         world = FlowDriver()

@@ -5,11 +5,13 @@ import re
 import shlex
 import shutil
 from contextlib import closing, contextmanager
+from dataclasses import replace
 
 import pytest
 from raftstorage.client import ClientStorage
 from raftstorage.client.errors import EmbeddedError
-from raftstorage.node.datadir.identity import NodeDirectory, NodeIdentity
+from raftstorage.node.datadir.force_new_cluster import open_for_recovery
+from raftstorage.node.datadir.identity import DirectoryError, NodeDirectory, NodeIdentity, NodeMetadata
 from raftstorage.node.datadir.segment_record import FILE, SegmentRecord
 from raftstorage.node.datadir.startup import open_durable_state
 from raftstorage.node.engine.types import EngineError
@@ -167,6 +169,8 @@ def test_only_a_finished_recovery_ends_the_refusal(tmp_path, monkeypatch, capsys
     assert (main(command), "--accept-log-loss" in capsys.readouterr().err) == (3, True)
     command.append("--accept-log-loss")
     assert main([*command, "--dry-run"]) == 0
+    with open_for_recovery(tmp_path, accepts_loss=True) as recovery:
+        assert recovery.stopped.last_index == kept
     assert "lost its tail" in refusal(tmp_path)
     with monkeypatch.context() as patch:
         patch.setattr(Wal, "write", fail)
@@ -198,3 +202,11 @@ def test_a_member_that_is_refused_as_an_embedded_database_keeps_its_log(tmp_path
         ClientStorage(f"embedded:{tmp_path}")
     with opened(tmp_path) as durable:
         assert durable.wal.first_index() == 3
+
+
+def test_a_node_without_an_id_cannot_become_the_only_member(tmp_path):
+    build(tmp_path)
+    with closing(NodeDirectory.open(tmp_path)) as directory:
+        directory.write(NodeMetadata(replace(directory.metadata.identity, node_id=0, members={})))
+    with pytest.raises(DirectoryError, match="cannot recover"), open_for_recovery(tmp_path):
+        pass

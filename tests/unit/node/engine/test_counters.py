@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 from raftstorage.node.engine import reclaim
 from raftstorage.node.engine.blob_data.linked_files import LinkedFiles
+from raftstorage.node.engine.counters import CHECKED_FILES
 from raftstorage.node.engine.store.blob_files import LinkedBlobFiles
 from raftstorage.proto import storage_pb2 as pb
 
@@ -40,3 +41,15 @@ def test_a_pass_is_due_on_every_third_day_until_it_finishes(
                     feed(engine, command.SerializeToString())
             engine.flush()
     assert due_days == [3, 4, 7]
+
+
+@pytest.mark.parametrize(("remaining", "is_due"), [(4, False), (3, True)])
+def test_files_are_checked_again_only_if_their_stored_count_is_outdated(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, remaining: int, is_due: bool
+) -> None:
+    monkeypatch.setattr(LinkedBlobFiles, "sizes", lambda _: {f"{each:032}": 1000 for each in range(remaining)})
+    monkeypatch.setattr(LinkedFiles, "cleanup_threshold", 3)
+    with closing(RocksEngine(tmp_path)) as engine:
+        engine.state.shared.store.write([CHECKED_FILES.as_change(4)])
+        engine.databases.linked_files.reload()
+        assert engine.databases.reclaimer.has_reclaimable_space == is_due

@@ -8,13 +8,14 @@ import tempfile
 import zlib
 from binascii import hexlify
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from hypothesis import strategies as st
 from hypothesis.stateful import invariant, precondition, rule
 from raftstorage.node.engine.engine import TRANSACTION_ID_RETENTION
 from raftstorage.node.engine.schema import MAX_INLINE_BYTES, seal
-from raftstorage.node.engine.types import OperationInterrupted, PackedError
+from raftstorage.node.engine.types import EngineError, OperationInterrupted, PackedError
 from raftstorage.node.engine.verify import BYTES_PER_STEP, ITEMS_PER_STEP, MAX_REPORTED_PROBLEMS, DatabaseScan
 from raftstorage.proto import storage_pb2 as pb
 
@@ -308,3 +309,13 @@ def test_pack_or_store_replacement_interrupts_a_scan(engine: StoreEngine, tmp_pa
     engine.replace_store(other).close()
     with pytest.raises(OperationInterrupted):
         verification.step()
+
+
+@pytest.mark.parametrize(("reason", "is_damage"), [("checksum mismatch", True), ("Too many open files", False)])
+def test_a_failed_read_is_raised_unless_the_node_can_be_marked(reason: str, is_damage: bool) -> None:
+    engine, error = MemoryEngine(), EngineError(reason)
+    with pytest.raises(EngineError, match=reason):
+        engine.report_failed_read(error)
+    engine.state.shared.on_corruption = mark = Mock()
+    engine.report_failed_read(error)
+    assert mark.called == is_damage

@@ -142,8 +142,10 @@ def test_a_fetch_from_a_follower_is_abandoned_only_if_it_delays_commits(node, so
             node.intact_peers.clear()
             del node.statuses[3]
         node.tick()
-        asyncio.get_running_loop().call_soon(node.tick)
-        await asyncio.sleep(0)
+        try:
+            await asyncio.sleep(0)
+        finally:
+            node.tick()  # a cancelled fetch needs time to clean up
         return await node.fetch(peer, wanted)
 
     note = SimpleNamespace(disk_wait_seconds=UNRESPONSIVE_SECONDS) if source == "stalled" else None

@@ -3,10 +3,14 @@
 import mmap
 import os
 import shutil
+from contextlib import closing
+from dataclasses import replace
+from pathlib import Path
 from unittest.mock import Mock
 
 import google_crc32c
 import pytest
+from raftstorage.node.datadir.identity import NodeDirectory, NodeIdentity
 from raftstorage.node.engine.databases import Databases
 from raftstorage.node.engine.schema import FileExtent, seal
 from raftstorage.node.engine.store.rocksdb import RocksStore
@@ -15,6 +19,8 @@ from raftstorage.node.integrity.check_process import check_files
 from raftstorage.node.integrity.checks import CheckRequest, Damage, check_databases, is_table_error
 from raftstorage.node.raft.types import Entry, EntryKind
 
+from tests.support.engine_commands import change, feed, in_fragments
+from tests.support.engines import MemoryEngine
 from tests.support.memory_store import MemoryStore
 
 FILE = bytes(16)
@@ -25,9 +31,9 @@ def apply_first_entry(store):
     return store
 
 
-def check_store(store, index=1):
+def check_store(store, index=1, is_thorough=False):
     damage = Damage()
-    list(check_databases(CheckRequest(None, index, None), lambda: Databases(store), damage))
+    list(check_databases(CheckRequest(None, index, None, is_thorough), lambda: Databases(store), damage))
     return damage
 
 
@@ -36,6 +42,16 @@ def test_a_value_that_does_not_match_its_own_checksum_is_found(family):
     (store := apply_first_entry(MemoryStore())).write([(family, bytes(16), seal(b"value")[:-1] + b"?")])
     damage = check_store(store)
     assert "checksum" in damage.data and not damage.tables
+
+
+@pytest.mark.parametrize("is_thorough", [False, True])
+@pytest.mark.parametrize("is_missing", [False, True])
+def test_only_a_thorough_check_finds_a_missing_record(is_thorough, is_missing):
+    feed(engine := MemoryEngine(), *in_fragments(bytes(16), 10, change(1, 2)))
+    store = engine.state.shared.store
+    if is_missing:
+        store.write([("records", next(iter(store.scan("records", b"")))[0], None)])
+    assert bool(check_store(store, engine.applied_index, is_thorough).finding) == (is_thorough and is_missing)
 
 
 def test_a_database_that_opens_at_an_earlier_entry_is_corrupt():
@@ -60,6 +76,16 @@ def test_an_unreadable_chunk_is_in_a_table_unless_rocksdb_names_a_blob_file(erro
     damage = check_store(store)
     assert error in (damage.tables if is_in_table else damage.data)
     assert bool(damage.tables) == is_table_error(error) == is_in_table
+
+
+def test_an_unrecognized_read_error_counts_as_damage_to_the_tables():
+    def scan(family, *bounds, **limits):
+        if family == "blobs":
+            raise EngineError("Not implemented: unknown compression of a blob")
+        return iter(())
+
+    (store := apply_first_entry(MemoryStore())).scan = scan
+    assert "unknown compression" in check_store(store).tables
 
 
 @pytest.fixture
@@ -89,8 +115,35 @@ def test_only_the_used_part_of_a_blob_file_counts_and_no_blob_file_is_copied(dat
     assert not list(request.scratch.glob("*.kept"))
 
 
-def test_a_finding_names_the_table_of_the_active_database(database):
+@pytest.mark.parametrize(
+    "harm", [Path.unlink, lambda path: path.write_text("MANIFEST-0\n")], ids=["lost", "wrong"]
+)
+def test_the_pointer_to_the_manifest_is_checked_in_the_active_database(database, harm):
     request = make_request(database, is_own=True)
+    harm(database / "CURRENT")
+    assert "CURRENT" in check_files(request).data
+
+
+@pytest.mark.parametrize("node_id", [1, 2])
+def test_the_stored_identity_must_be_that_of_the_running_node(database, node_id):
+    with closing(NodeDirectory.open(database.with_name("node"))) as directory:
+        stored = directory.claim(NodeIdentity("c" * 32, 1, {1: "a:1", 2: "b:1"}))
+    request = make_request(database.rename(directory.path / "db"), is_own=True)
+    damage = check_files(replace(request, identity=replace(stored, node_id=node_id)))
+    assert bool(damage.metadata) == (node_id != 1)
+
+
+def test_a_check_needs_neither_direct_reads_nor_fadvise(database, monkeypatch):
+    for name in ("O_DIRECT", "posix_fadvise"):
+        monkeypatch.delattr(os, name, raising=False)
+    monkeypatch.setattr("raftstorage.node.integrity.check_process.RocksStore", opened := Mock(wraps=RocksStore))
+    assert not check_files(make_request(database, is_own=True)).is_in_database
+    assert not opened.call_args.kwargs["has_direct_reads"]
+
+
+@pytest.mark.parametrize("is_own", [False, True], ids=["snapshot", "own database"])
+def test_a_finding_names_a_table_that_outlasts_the_check(database, is_own):
+    request = make_request(database, is_own)
     next(request.directory.glob("*.sst")).write_bytes(b"truncated")
     assert f"{database}/" in check_files(request).tables
 

@@ -8,7 +8,7 @@ import pytest
 from raftstorage.node.datadir.integrity_record import PREVIOUS_DATABASE, read_record
 from raftstorage.node.engine.types import EngineError
 from raftstorage.node.integrity.checks import CheckFailed
-from raftstorage.node.integrity.marker import MAX_HELD_BYTES
+from raftstorage.node.integrity.marker import MAX_HELD_BYTES, CorruptionMarker
 
 from tests.unit.node.integrity.mock_node import DATA, INTACT, LOG, METADATA, TABLE_ERROR, TABLES, MockNode
 from tests.unit.node.snapshots.sources import NODE
@@ -69,13 +69,13 @@ def test_only_a_thorough_second_check_confirms_a_finding(node):
         assert node.marker.is_confirmed == node.checker.call_args.args[0].is_thorough == is_second
 
 
-def test_a_check_holds_compactions_for_a_limited_amount_of_writes(node):
+def test_a_check_holds_compactions_for_a_limited_amount_of_writes(node, caplog):
     def write():
         assert node.are_compactions_paused
         node.driver.pending_io.bytes_written += MAX_HELD_BYTES
         assert not node.are_compactions_paused
 
-    assert not check(node, INTACT, write) and not node.marker.is_set
+    assert not check(node, INTACT, write) and not node.marker.is_set and not caplog.text
 
 
 @pytest.mark.parametrize("reason", ["replaced", "stopping", "too full"])
@@ -105,3 +105,11 @@ def test_a_node_that_exits_stores_its_first_finding(node, earlier, expected):
     asyncio.run(node.marker.save())  # on a busy machine, the exit may not have waited for the write
     node.disk.end("nothing")
     assert read_record(NODE, node.disk).finding == expected
+
+
+@pytest.mark.parametrize(("days", "count"), [(29, 1), (30, 0), (-30, 0)])
+def test_a_repair_counts_for_30_days(node, days, count):
+    marker = CorruptionMarker(node.driver, NODE, node.disk, node.snapshots.worker, now := Mock(return_value=0))
+    marker.record_repair()
+    now.return_value = days * 86400
+    assert len(marker.repairs) == count

@@ -120,7 +120,23 @@ def test_a_damaged_segment_stays_until_its_entries_are_safe_elsewhere(data, peer
         node.driver.applied_index = applied
         node.poll(0)
     assert node.compactions == [(5, 5)] * is_compacted
-    assert node.marker.finding == data
+    assert node.marker.finding == data and bool(node.monitor.problem()) == bool(data)
+
+
+@pytest.mark.parametrize(("damage", "compacted"), [(DATA, []), (replace(LOG, data="a blob"), [5])])
+def test_a_repair_drops_a_damaged_segment_at_once(damage, compacted):
+    node = MonitoredNode(damage)
+    node.intact_peers = {2}
+    node.poll(0)
+    assert node.repairer.repair.called and [index for index, _ in node.compactions] == compacted
+
+
+def test_a_snapshot_that_is_installed_while_a_repair_waits_for_the_lock_cancels_the_repair():
+    node = MonitoredNode(DATA)
+    node.intact_peers, node.installer.lock = {2}, AsyncMock()
+    node.installer.lock.__aenter__.side_effect = lambda: [listener() for listener in node.driver.on_installed]
+    node.poll(0)
+    assert not node.marker.is_confirmed and not node.repairer.repair.called
 
 
 @pytest.mark.parametrize("event", ["the segment remains", "another check finds more"])
@@ -134,3 +150,12 @@ def test_a_compaction_clears_only_the_damage_that_it_has_removed(event):
     node.compact_log = compact_log
     node.poll(0)
     assert node.marker.is_set
+
+
+def test_the_monitor_of_an_intact_node_is_idle():
+    node = MonitoredNode(DATA)
+    asyncio.run(node.marker.clear(node.marker.version))
+    node.marker.changed.wait = AsyncMock(side_effect=asyncio.CancelledError)
+    node.installer.discard_partial_snapshot.side_effect = AssertionError("the monitor has not waited")
+    node.poll(0)
+    assert not node.checker.called

@@ -57,6 +57,22 @@ def test_the_new_database_has_every_applied_entry_on_disk():
     assert node.shared.store is node.new and node.old.close.called and not node.new.close.called
 
 
+def test_the_replay_waits_for_a_write_stall_to_end(monkeypatch):
+    """A write would block the event loop."""
+
+    async def sleep(seconds):
+        assert bool(seconds) == node.new.is_write_stalled
+        if seconds:
+            assert node.copy.applied_index == 3
+            node.new.is_write_stalled = next(stalls)
+
+    node, stalls = RepairingNode(), iter([True, False])
+    node.new.is_write_stalled = True
+    monkeypatch.setattr("raftstorage.node.integrity.repair.asyncio", Mock(sleep=sleep))
+    node.repair()
+    assert node.shared.store is node.new
+
+
 @pytest.mark.parametrize(("base", "term"), [(2, 1), (3, 2)], ids=["in the log", "compacted"])
 def test_the_name_of_a_second_copy_matches_the_log(base, term):
     node = RepairingNode()

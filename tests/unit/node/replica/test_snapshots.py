@@ -144,6 +144,7 @@ class Source:
         self.fetches: list[tuple[float, int]] = []
         self.outcome: Exception | FetchedSnapshot = SnapshotRefused("not now")
         self.applied_index = 0
+        self.old_store = mock.Mock()
         self.is_snapshot_needed = True
         self.failures: list[BaseException] = []
         self.files = SystemSnapshotFiles()
@@ -158,11 +159,15 @@ class Source:
             directory,
             cast(Any, wal),
             here,
-            lambda node, address: cast(Any, node),
+            self._connect,
             NullSnapshotObserver(),
             opened or self._open,
             lambda: self.now,
         )
+
+    def _connect(self, node: int, address: str) -> Any:
+        self.address = address
+        return node
 
     def _open(self, directory: Path) -> KeyValueStore:
         return MemoryEngine().state.store
@@ -177,7 +182,7 @@ class Source:
         return self.outcome
 
     async def install_snapshot(self, store: KeyValueStore, base: object) -> KeyValueStore | None:
-        return store if self.is_snapshot_needed else None
+        return self.old_store if self.is_snapshot_needed else None
 
     def fail(self, error: BaseException) -> None:
         self.failures.append(error)
@@ -209,8 +214,10 @@ def test_retries_with_the_same_leader_back_off(tmp_path: Path, failure: Exceptio
 def test_another_leader_is_tried_immediately(tmp_path: Path) -> None:
     async def work() -> None:
         source = Source(tmp_path)
+        source.membership = Membership.initial({1: "a:1"})
+        assert source.installer.problem() == ""
         await source.heartbeats(5)
-        assert "cannot get one from node 1" in source.installer.problem()
+        assert "cannot get one from node 1" in source.installer.problem() and source.address == "a:1"
         await source.heartbeats(8, node=2)
         assert source.fetches == [(0, 1), (1, 1), (3, 1), (5, 2), (6, 2)]
         assert "cannot get one from node 2" in source.installer.problem()
@@ -227,7 +234,7 @@ def test_success_resets_the_backoff_and_the_problem(tmp_path: Path) -> None:
             tmp_path / "db-0-0", 0, 0, initial_membership
         )  # the position of an empty store
         await source.heartbeats(3.25)
-        assert source.installer.problem() == "" and source.failures == []
+        assert source.installer.problem() == "" and source.failures == [] and source.old_store.close.called
         source.outcome = SnapshotRefused("again")
         await source.heartbeats(5)
         assert source.fetches == [(0, 1), (1, 1), (3, 1), (3.25, 1), (4.25, 1)]

@@ -9,6 +9,7 @@ import time
 from collections.abc import Callable, Coroutine
 from functools import wraps
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import grpc
 import pytest
@@ -135,3 +136,37 @@ async def test_a_concurrent_pack_interrupts_verification(engine: MemoryEngine, e
         async for _ in first:
             pass
     assert (await reports(verifier, engine))[-1].done
+
+
+def corrupt_a_record(engine: MemoryEngine) -> None:
+    store = engine.state.shared.store
+    key, value = next(iter(store.scan("records", b"")))
+    store.write([("records", key, value + b"?")])
+
+
+@pytest.mark.parametrize("damaged", ["", "record", "file"])
+@run
+async def test_the_files_are_checked_unless_the_scan_has_marked_the_node(
+    engine: MemoryEngine, damaged: str
+) -> None:
+    engine.state.shared.on_corruption = mark = Mock()
+    check_files = AsyncMock(return_value=damaged)
+    if damaged == "record":
+        corrupt_a_record(engine)
+    found = [each async for each in Verifier().reports(engine, pb.VerifyRequest(), check_files)]
+    assert any(each.problems for each in found) == (not found[-1].digest) == bool(damaged)
+    assert mark.called == (not check_files.called) == (damaged == "record")
+
+
+@run
+async def test_a_finding_in_a_replaced_database_does_not_mark_the_node(
+    engine: MemoryEngine, each_step: None
+) -> None:
+    engine.state.shared.on_corruption = mark = Mock()
+    corrupt_a_record(engine)
+    running = Verifier().reports(engine, pb.VerifyRequest())
+    while not (await anext(running)).problems:
+        pass
+    engine.state.shared.store = MemoryEngine().state.shared.store
+    await running.aclose()
+    assert not mark.called

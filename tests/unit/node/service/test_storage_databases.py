@@ -8,6 +8,7 @@ from unittest.mock import Mock
 import grpc
 import pytest
 from raftstorage.node.service.handshake import check_second_name
+from raftstorage.node.service.settings import ServiceSettings
 from raftstorage.proto import storage_pb2 as pb
 
 from tests.unit.node.service.harness import oid, run, stopped_clock, world
@@ -53,6 +54,13 @@ async def test_the_handshake_refuses_a_writer_with_a_second_name():
         assert (await first(database="shop")).HasField("welcome")
         assert (await reader(database="blog", read_only=True)).HasField("welcome")
         assert "same database as the storage 'shop'" in (await second(database="blog")).failure.message
+
+
+@run
+async def test_the_handshake_refuses_a_client_before_the_initial_restore():
+    async with world(ServiceSettings(await_restore=True)) as env:
+        failure = (await env.connect().hello()).failure
+        assert failure.reason == pb.BUSY and "restore" in failure.message
 
 
 @run

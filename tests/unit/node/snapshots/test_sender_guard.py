@@ -89,3 +89,16 @@ def test_only_a_failure_of_the_files_is_reported(tmp_path, error):
         assert guard.report.called == (error is OSError)
 
     served(tmp_path, work)
+
+
+def test_a_snapshot_whose_check_outlasts_its_receiver_is_removed(tmp_path):
+    async def work(node):
+        add_guard(node).check = lambda directory, index: result
+        result = asyncio.get_running_loop().create_future()
+        await node.take(request=pb.SnapshotRequest(is_checked=True), until=0)
+        await asyncio.sleep(0)  # the receiver's cleanup runs
+        assert node.directories()
+        result.set_result("")
+        await until(lambda: not node.directories())
+
+    served(tmp_path, work, linger_seconds=0, max_age_seconds=0)

@@ -10,6 +10,7 @@ import subprocess
 import sys
 import threading
 from collections.abc import Callable
+from contextlib import closing
 from pathlib import Path
 from unittest import mock
 
@@ -419,3 +420,30 @@ def test_write_stall_follows_rocksdb_properties(tmp_path: Path) -> None:
         assert store.is_write_stalled is True  # Every call checks until the stall ends.
     assert store.is_write_stalled is False
     store.close()
+
+
+@pytest.mark.parametrize("compacts", [False, True])
+def test_compactions_can_be_paused_from_the_start_or_later(tmp_path: Path, compacts: bool) -> None:
+    def is_paused() -> bool:
+        return "disable_auto_compactions=true" in max(tmp_path.glob("OPTIONS-*")).read_text()
+
+    with closing(RocksStore(tmp_path, compacts=compacts)) as store:
+        assert is_paused() != compacts
+        for pauses in (compacts, not compacts):
+            store.pause_compactions(pauses)
+            files = set(tmp_path.glob("OPTIONS-*"))
+            store.pause_compactions(pauses)  # each tick repeats the call
+            assert is_paused() == pauses and set(tmp_path.glob("OPTIONS-*")) == files
+
+
+@pytest.mark.parametrize("reason", ["No space left on device", "No such file or directory", "Input/output error"])
+def test_a_failure_to_open_distinguishes_a_full_disk_from_damage(tmp_path: Path, reason: str) -> None:
+    with mock.patch("rocksdict.Rdict", side_effect=Exception(reason)), pytest.raises(EngineError) as raised:
+        RocksStore(tmp_path)
+    assert (raised.type is EngineWriteError) == ("space" in reason)
+    assert ("A file is missing" in str(raised.value)) == ("such file" in reason)
+
+
+def test_reading_an_empty_directory_creates_no_database(tmp_path: Path) -> None:
+    with rocksdb.open_meta_reader(tmp_path) as get_meta:
+        assert get_meta(b"key") is None and not list(tmp_path.iterdir())
