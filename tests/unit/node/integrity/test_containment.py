@@ -150,7 +150,7 @@ def test_an_unreadable_mark_stays_until_a_check_has_a_result(site, monkeypatch):
         patch.setattr("shutil.copyfile", Mock(side_effect=OSError(errno.ENOSPC, "full")))
         site.nodes.start(1)
         site.wait_for_problem(1, "cannot check its disk")
-        assert "could not check its files" in site.verify(1).warning and site.finding(1)
+        assert "a new check has failed" in site.verify(1).problems[0] and site.finding(1)
     site.wait_until_intact(1)
 
 
