@@ -62,6 +62,14 @@ def test_a_malformed_manifest_with_a_valid_checksum_is_refused_but_not_called_lo
     assert not isinstance(raised.value, DAMAGE_ERRORS)
 
 
+def test_the_fields_that_an_older_release_omits_have_their_defaults(tmp_path):
+    stored = json.loads(encode_manifest(manifest := Manifest("id", number=1)))
+    for name in ("recorded", "compared_until", "name_record"):
+        stored.pop(name, None)
+    (tmp_path / manifest.file_name).write_bytes(encode_checksummed(stored))
+    assert read_manifest(manifest.file_name, DirectoryStore(tmp_path)) == manifest
+
+
 def list_chains(parts, after):
     """Yield every sequence of adjacent segments that begins at the tid `after`."""
     for part in parts:

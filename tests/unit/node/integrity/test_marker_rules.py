@@ -113,3 +113,11 @@ def test_a_repair_counts_for_30_days(node, days, count):
     marker.record_repair()
     now.return_value = days * 86400
     assert len(marker.repairs) == count
+
+
+def test_verify_reports_the_earlier_finding_if_the_check_fails(node):
+    node.checker.side_effect = CheckFailed("no memory")
+    with pytest.raises(CheckFailed):
+        asyncio.run(node.inspector.verify_node())
+    node.marker.report("first")
+    assert asyncio.run(node.inspector.verify_node()).startswith("first")

@@ -1,12 +1,15 @@
 """Which files a cleanup deletes, and what it verifies first. The backups have no database."""
 
 import os
+from contextlib import nullcontext
+from hashlib import sha256
 from unittest.mock import Mock
 
 import pytest
+from raftstorage.client.backup.archive import Archive
 from raftstorage.client.backup.manifest import blob_name, manifest_name
 from raftstorage.client.backup.segment import Revision
-from raftstorage.client.backup.stores import Corrupt, File, Missing, Refused
+from raftstorage.client.backup.stores import Corrupt, DirectoryStore, File, Missing, Refused
 from raftstorage.ops.backups import cleanup, prune
 from raftstorage.ops.backups.cleanup import GRACE_SECONDS, ObsoleteFiles, delete_files, find_obsolete_files
 from raftstorage.proto.stores import window
@@ -226,3 +229,25 @@ def test_a_dry_run_counts_the_obsolete_files(tmp_path):
     archive = make_archive(tmp_path, 1)
     files = [create(archive, name, 0) for name in (segment_name(1), blob_name(bytes(32)))]
     assert prune.preview(archive, prune.Retention(days=1))[-2:] == (2, sum(each.size for each in files))
+
+
+@pytest.mark.parametrize("is_stored", [False, True])
+@pytest.mark.parametrize("order", ["earlier", "deleted", "later"])
+def test_a_deletion_is_blamed_only_for_its_own_blob_and_only_if_that_is_missing(tmp_path, order, is_stored):
+    """Another run publishes a blob during the deletion. `order` compares the names of the two blobs."""
+
+    def remove_and_publish(name):
+        other.store.remove(name)
+        blob = store_blob(other, contents[order])
+        update_manifest(other, parts=[write_items(other, 0, 1, [1, Revision(Z64, b"root", blob=blob)])])
+        if not is_stored:
+            other.store.remove(blob_name(blob.digest))
+
+    ordered = sorted([b"a", b"b", b"c"], key=lambda data: sha256(data).digest())
+    contents = dict(zip(["earlier", "deleted", "later"], ordered, strict=True))
+    archive = make_archive(tmp_path)
+    set_time(archive, blob_name(store_blob(archive, contents["deleted"]).digest), 0)
+    other, archive.store.remove = Archive(DirectoryStore(tmp_path)), remove_and_publish
+    with pytest.raises(Missing, match="saved it again") if order == "deleted" and not is_stored else nullcontext():
+        delete_files(archive, find_obsolete_files(archive, NOW, with_blobs=True))
+    assert archive.manifest.parts
