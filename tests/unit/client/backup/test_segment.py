@@ -132,6 +132,19 @@ def test_a_partial_read_of_a_damaged_file_is_right_or_refused(tmp_path, rng, mon
                 assert read(open_segment(path, summary)) == expected, at
 
 
+def test_a_footer_that_points_to_another_frame_is_corruption(tmp_path):
+    """Such a frame has a valid checksum. The first frame is text, and the index blocks are not even UTF-8."""
+    items = [TransactionHeader(b"\x03\xf0" * 4), Revision(Z64, b"record", blob=BlobInfo(b"\xff" * 32, 1, 2))]
+    summary = write_segment(path := tmp_path / "segment", items)
+    body = path.read_bytes()[:-8]
+    *others, _directory = (at for at in range(len(body)) if body.startswith(zstandard.FRAME_HEADER, at))
+    assert len(others) == 4
+    for at in others:
+        path.write_bytes(body + (len(body) - at).to_bytes(4, "little") + b"RSB1")
+        with pytest.raises(Corrupt, match="segment is corrupt: its footer"):
+            open_segment(path, summary).highest_oid()
+
+
 def test_a_list_of_oids_is_a_sequence():
     oids = OidList(b"".join(OIDS))
     assert (len(oids), list(oids), oids[-1]) == (len(OIDS), OIDS, OIDS[-1])
