@@ -66,3 +66,12 @@ def test_deploy_node_waits_for_commits_but_not_for_the_backup() -> None:
         deploy_node && echo $waits
     """
     assert subprocess.check_output(["sh", "-c", script], cwd=ROOT, text=True) == "2\n"
+
+
+@pytest.mark.integration
+def test_the_restore_does_not_depend_on_the_network_of_a_failing_node() -> None:
+    """The mock of Docker prints each container's network. The second container checks the new node's status."""
+    (restore,) = read_blocks("operations/one-host.md", "Restore", "sh")
+    mock = r"""docker() { echo "$*" | sed -n 's/^run .*--network \([^ ]*\).*/\1/p'; }"""
+    script = f"{mock}\n{restore.replace('/srv/raft', 'docs/examples/one-host')}"
+    assert subprocess.check_output(["bash", "-c", script], cwd=ROOT, text=True).split() == ["bridge", "nw-raft"]
