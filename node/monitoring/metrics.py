@@ -256,7 +256,7 @@ class NodeMetrics:
             "count as failed",
         )
         self.disk_stall = gauge(
-            "disk_stall_seconds", "Time for which a log write has been pending without any write completing"
+            "disk_stall_seconds", "Time for which a log write has been pending without making progress"
         )
         self.uncommitted_age = gauge(
             "uncommitted_age_seconds",

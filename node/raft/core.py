@@ -1,8 +1,8 @@
 """The consensus core: Raft as a state machine (Ongaro & Ousterhout's paper; Ongaro's thesis, chapters 3-6 and 9).
 
 The inputs are `begin`, `tick`, `step`, `propose`, `propose_membership`, `read_index`, `transfer_leader`,
-`persisted`, `install_snapshot`, `record_peer_gone` and `record_partial_message`. `take_output` returns the
-effects. A node sends no message in a term until that term and its vote are durable.
+`persisted`, `install_snapshot`, `record_peer_gone`, `record_partial_message` and `record_partial_write`.
+`take_output` returns the effects. A node sends no message in a term until that term and its vote are durable.
 
 The meaning of some message fields depends on the message type:
 
@@ -224,6 +224,10 @@ class RaftCore:
                 leader_module.advance_commit(self)
         elif self.role is Role.CANDIDATE:
             election.count_votes(self)
+
+    def record_partial_write(self) -> None:
+        """Record that the disk has completed a step of a pending write. No entry becomes durable."""
+        self.outbox.stalled_ticks = 0
 
     def read_index(self, request: int) -> None:
         """Request a read index. Exactly one result appears, in `Output.reads` or `Output.reads_lost`.
@@ -457,7 +461,7 @@ class RaftCore:
 
     @property
     def is_disk_stalled(self) -> bool:
-        """Whether a write is pending and no write has completed for two election timeouts.
+        """Whether a write is pending and the disk has made no progress for two election timeouts.
 
         Such a node can neither lead nor vote, because both require disk writes.
         """

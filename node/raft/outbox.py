@@ -21,7 +21,7 @@ class Outbox:
         self._after_write: list[Message] = []
         self._tickets: deque[tuple[int, HardState]] = deque()
         self._last_ticket = 0
-        self.stalled_ticks = 0  # consecutive ticks in which a write was pending and none completed
+        self.stalled_ticks = 0  # consecutive ticks in which a write was pending and made no progress
 
     def tick(self) -> None:
         self.stalled_ticks = self.stalled_ticks + 1 if self._tickets else 0

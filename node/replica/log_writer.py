@@ -25,6 +25,8 @@ class DurableLog(LogReader, Protocol):
 
     @property
     def hard_state(self) -> HardState: ...
+    @property
+    def rollover_steps(self) -> int: ...
     def write_many(
         self,
         writes: Sequence[tuple[HardState | None, Sequence[Entry]]],

@@ -82,6 +82,9 @@ class Wal:
         #: Called in the writer thread with the number of each new segment, once the segment is durable and before
         #: any entry is written to it. An exception counts as a failed write.
         self.record_sequence: Callable[[int], object] = lambda sequence: None
+        #: Counts the completed steps of starting new segments. Any thread may read it. A write that starts a
+        #: segment needs up to six syncs, so without this progress, a slow disk would look like a stalled disk.
+        self.rollover_steps = 0
         for segment in recovery.segments:
             segment.last_write_time = clock()
 
@@ -489,7 +492,9 @@ class Wal:
             )
             segment.last_write_time = self._clock()
             self._segments[segment.sequence] = self._current = segment
+            self.rollover_steps += 1
             self.record_sequence(segment.sequence)
+            self.rollover_steps += 1
         except BaseException:
             self._failed = True
             raise
