@@ -1,7 +1,7 @@
 """The consensus core: Raft as a state machine (Ongaro & Ousterhout's paper; Ongaro's thesis, chapters 3-6 and 9).
 
 The inputs are `begin`, `tick`, `step`, `propose`, `propose_membership`, `read_index`, `transfer_leader`,
-`persisted`, `install_snapshot`, `record_peer_gone`, `record_partial_message` and `record_partial_write`.
+`persisted`, `install_snapshot`, `record_peer_gone`, `record_partial_message` and `record_write_progress`.
 `take_output` returns the effects. A node sends no message in a term until that term and its vote are durable.
 
 The meaning of some message fields depends on the message type:
@@ -225,7 +225,7 @@ class RaftCore:
         elif self.role is Role.CANDIDATE:
             election.count_votes(self)
 
-    def record_partial_write(self) -> None:
+    def record_write_progress(self) -> None:
         """Record that the disk has completed a step of a pending write. No entry becomes durable."""
         self.outbox.stalled_ticks = 0
 

@@ -82,8 +82,9 @@ class Wal:
         #: Called in the writer thread with the number of each new segment, once the segment is durable and before
         #: any entry is written to it. An exception counts as a failed write.
         self.record_sequence: Callable[[int], object] = lambda sequence: None
-        #: Counts the completed steps of starting new segments. Any thread may read it. A write that starts a
-        #: segment needs up to six syncs, so without this progress, a slow disk would look like a stalled disk.
+        #: Counts the completed steps of starting new segments, each of up to two syncs. A write that starts a
+        #: segment needs up to six syncs, so without this counter, a slow disk would look like a stalled disk. Any
+        #: thread may read the counter.
         self.rollover_steps = 0
         for segment in recovery.segments:
             segment.last_write_time = clock()

@@ -12,7 +12,7 @@ export CERTS=1
 
 # Runs the command in a container, with the operator's certificate, the backup's key and the store's credentials.
 # While no container uses nw-raft, Swarm removes it from the host whenever a task ends, and `docker run` can then fail.
-# A command that needs no node avoids that with RAFT_NETWORK=bridge.
+# A command that needs no node avoids the failure with RAFT_NETWORK=bridge.
 raftstorage() {
     if [ -t 0 ] && [ -t 1 ]; then raft_terminal=-it; else raft_terminal=; fi
     docker run --rm $raft_terminal --network "${RAFT_NETWORK:-nw-raft}" \

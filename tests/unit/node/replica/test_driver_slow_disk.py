@@ -1,4 +1,4 @@
-"""A disk counts as stalled because its syncs are slow, and not because one write needs many syncs."""
+"""When a disk counts as stalled, during a plain write and during a write that starts a new log segment."""
 
 from __future__ import annotations
 
