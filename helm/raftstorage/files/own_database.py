@@ -6,6 +6,7 @@ database replaces "/DATABASE" at the end of the command's arguments.
 
 import os
 import re
+import signal
 import sys
 
 from raftstorage.client.cluster.catalog import Catalog
@@ -28,6 +29,8 @@ def choose_database(addresses: str, fallback: str) -> str:
     return NAME
 
 
+# Without a handler, a container's first process ignores SIGTERM, and an evicted drill would still start.
+signal.signal(signal.SIGTERM, lambda number, _: sys.exit(128 + number))
 database = choose_database(*sys.argv[1:3])
 command = [re.sub("/DATABASE$", f"/{database}", word) for word in sys.argv[3:]]
 os.execvp(command[0], command)  # noqa: S606

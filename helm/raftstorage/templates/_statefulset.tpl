@@ -309,7 +309,10 @@ spec:
         {{- toYaml . | nindent 8 }}
       {{- end }}
   volumeClaimTemplates:
-    - metadata:
+    # Kubernetes adds apiVersion and kind if they are missing, which Argo CD can report as a difference.
+    - apiVersion: v1
+      kind: PersistentVolumeClaim
+      metadata:
         name: data
         labels:
           {{- toYaml $set.selector | nindent 10 }}

@@ -100,5 +100,6 @@ spec:
           {{- $target := printf "--target=kubernetes:%s/%s%s" .Release.Namespace $of (ternary "" "/DATABASE" (empty .Values.databases)) }}
           {{- $command := include "raftstorage.testCommand" (dict "root" . "command" (list "raftstorage" "drill")) | fromYamlArray }}
           {{- $args := list $kind $target "--yes" (printf "--max-gap=%s" ($drill.maxGap | default "5s")) }}
-          {{- include "raftstorage.task" (dict "root" . "name" "drill" "command" $command "afterRestore" true "args" $args "account" (printf "%s-drill" $name) "memory" "1Gi") | nindent 10 }}
+          {{- /* After SIGTERM, the drill stops its clients, checks their commits and prints its report. */}}
+          {{- include "raftstorage.task" (dict "root" . "name" "drill" "command" $command "afterRestore" true "args" $args "account" (printf "%s-drill" $name) "memory" "1Gi" "graceSeconds" 300) | nindent 10 }}
 {{- end }}

@@ -474,6 +474,7 @@ def test_pods_are_confined_and_probed(rendered: tuple[list[str], Manifests]) -> 
     assert set(evicted.split(",")) == local, "the autoscaler could never remove the pod's machine"
     mounts = {mount["name"]: mount["mountPath"] for mount in container["volumeMounts"]}
     (claim,) = spec["volumeClaimTemplates"]
+    assert (claim["apiVersion"], claim["kind"]) == ("v1", "PersistentVolumeClaim"), "Argo CD would see a change"
     assert f"--dir={mounts[claim['metadata']['name']]}/node" in container["args"]
 
 

@@ -14,6 +14,8 @@ import pytest
 import yaml
 from raftstorage.ops.drills.kubernetes import Release, parse_target
 from raftstorage.ops.drills.kubernetes_api import KubeApi
+from raftstorage.ops.drills.session import Load
+from raftstorage.ops.drills.workload import PROGRESS_TIMEOUT_SECONDS
 from raftstorage.ops.output.errors import CommandError
 from raftstorage.proto import SOFTWARE_VERSION
 
@@ -121,6 +123,12 @@ def test_drill_may_delete_only_the_releases_nodes(helm: str) -> None:
     assert {each for rule in one(mild, "Role")["rules"] for each in rule["resources"]} == {"pods", "services"}
     jobs = [each["CronJob", f"{NAME}-drill"]["spec"]["jobTemplate"]["spec"] for each in (manifests, mild)]
     assert [job["activeDeadlineSeconds"] / 3600 for job in jobs] == [23, 1]
+
+
+def test_an_evicted_drill_has_time_for_its_report(helm: str) -> None:
+    """If the cluster is down, the drill waits for its clients, for the commits, and for the removal of its key."""
+    pod = pods_of(parse(template(helm, MATRIX["drilled"])))["CronJob", f"{NAME}-drill"]["spec"]
+    assert pod["terminationGracePeriodSeconds"] > 2 * (PROGRESS_TIMEOUT_SECONDS + Load().wait_timeout)
 
 
 def test_a_drills_schedule_is_in_utc_wherever_the_control_plane_runs(helm: str) -> None:
