@@ -12,6 +12,7 @@ from tests.campaigns.kubernetes import (
     recovery,
     replacement,
     rollouts,
+    zones,
 )
 
 #: These checks run first and alone, because they change the whole cluster, measure waits or need both cores.
@@ -23,6 +24,7 @@ EXCLUSIVE = {
     "machines": machines.check_machines,
     "shared-machine": machines.check_shared_machine,
     "rollouts": rollouts.check_rollouts,
+    "zones": zones.check_zones,
 }
 #: The lanes then run concurrently. Only the first lane changes `objects`; the others install other releases.
 LANES = (
