@@ -36,6 +36,9 @@ log = logging.getLogger(__name__)
 POLL_INTERVAL_SECONDS = 1.0
 MIB = 1 << 20
 MIN_RESERVE_BYTES, MAX_RESERVE_BYTES = 256 * MIB, 4096 * MIB
+#: The log is shortened this far above the reserve, or half a reserve above it if that is less. The margin has to
+#: last until the next poll. A larger margin would needlessly make lagging followers install snapshots.
+MAX_SHORTAGE_MARGIN_BYTES = 256 * MIB
 
 BALLAST_FILE = "spare"
 MIN_BALLAST_BYTES, MAX_BALLAST_BYTES = 2 << 20, 64 << 20
@@ -171,6 +174,7 @@ class DiskWatcher:
         self._full = full
         self._measure_error = ""  # empty if the last measurement succeeded
         self._is_fresh = False
+        self._found_nearly_full = asyncio.Event()
 
     @property
     def level(self) -> SpaceLevel:
@@ -190,10 +194,25 @@ class DiskWatcher:
 
     def is_low_on_space(self) -> bool:
         """Return whether a pack is urgent: writes are being rejected, or less than twice the reserve is free."""
-        gauge = self.gauge
-        free = gauge.space.free - gauge.pending_bytes
-        near = gauge.space.total and free < LOW_SPACE_RESERVES * gauge.reserve  # the total is 0 until measured
-        return bool(near) or self.level_for_writes() is not SpaceLevel.AMPLE
+        is_near = self._has_less_free(LOW_SPACE_RESERVES * self.gauge.reserve)
+        return is_near or self.level_for_writes() is not SpaceLevel.AMPLE
+
+    def is_nearly_full(self) -> bool:
+        """Return whether this node's own disk is too full for new transactions, or is about to be."""
+        reserve = self.gauge.reserve
+        margin = min(reserve // 2, MAX_SHORTAGE_MARGIN_BYTES)
+        return self._has_less_free(reserve + margin) or self.level is not SpaceLevel.AMPLE
+
+    def _has_less_free(self, size: float) -> bool:
+        space = self.gauge.space
+        return space.total > 0 and space.free - self.gauge.pending_bytes < size  # the total is 0 until measured
+
+    async def wait_until_nearly_full(self, max_seconds: float) -> None:
+        """Wait until the next poll that finds the disk nearly full, but for at most `max_seconds`."""
+        self._found_nearly_full.clear()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(max_seconds):
+                await self._found_nearly_full.wait()
 
     def is_cluster_full(self) -> bool:
         """Return whether this leader rejects writes, and no majority is known to have space for a new leader."""
@@ -253,12 +272,15 @@ class DiskWatcher:
 
     async def poll(self) -> None:
         """Measure the free space now, and notify the listeners of a shortage."""
-        await self._update_gauge()
+        await self.update_gauge()
+        if self.is_nearly_full():
+            self._found_nearly_full.set()
         if self.gauge.measured_level is not SpaceLevel.AMPLE:
             for listener in self.on_shortage:
                 await listener()
 
-    async def _update_gauge(self) -> None:
+    async def update_gauge(self) -> None:
+        """Measure the free space now, without notifying the listeners."""
         written = self.gauge.written()
         try:
             space = await self._in_thread(self._measure)

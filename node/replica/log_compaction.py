@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from collections.abc import Callable
 
+from raftstorage.node.datadir.disk_space import DiskWatcher, SpaceLevel
 from raftstorage.node.replica.driver import Driver
 from raftstorage.node.wal import Wal
 
@@ -13,6 +13,7 @@ log = logging.getLogger(__name__)
 
 #: How often to check whether the log can be compacted.
 CHECK_INTERVAL_SECONDS = 5.0
+#: The most log that is retained on a nearly full disk.
 LOW_DISK_KEEP_BYTES = 16 << 20
 
 
@@ -30,7 +31,6 @@ class LogCompactor:
         needed_index: Returns the index after which a lagging follower still needs the log, or None.
         max_retained_bytes: Returns the maximum log size to retain for lagging followers. If it is None, everything
             that they need is retained.
-        is_disk_low: Returns whether disk space is so low that `keep_bytes` must be capped at LOW_DISK_KEEP_BYTES.
         max_replay_entries: The approximate maximum number of entries to reapply after a crash. If it is None, the
             number is only limited by what the database buffers in memory.
         interval_seconds: The time between checks.
@@ -45,7 +45,6 @@ class LogCompactor:
         keep_seconds: float,
         needed_index: Callable[[], int | None] = lambda: None,
         max_retained_bytes: Callable[[], int] | None = None,
-        is_disk_low: Callable[[], bool] = lambda: False,
         max_replay_entries: int | None = None,
         interval_seconds: float = CHECK_INTERVAL_SECONDS,
     ) -> None:
@@ -55,17 +54,23 @@ class LogCompactor:
         self._keep_seconds = keep_seconds
         self._needed_index = needed_index
         self._max_retained_bytes = max_retained_bytes
-        self._is_disk_low = is_disk_low
         self._max_replay_entries = max_replay_entries
         self._interval_seconds = interval_seconds
 
-    async def run(self) -> None:
-        """Compact the log periodically, until cancelled. A failed write or flush terminates the process."""
-        while True:
-            await asyncio.sleep(self._interval_seconds)
-            await self.compact()
+    async def run(self, disk: DiskWatcher) -> None:
+        """Compact the log periodically, until cancelled. A failed write or flush terminates the process.
 
-    async def compact(self) -> int:
+        An application's write waits only two seconds for disk space. So if `disk` is nearly full, neither the
+        compaction nor the measurement of the freed space waits for its usual interval.
+        """
+        while True:
+            await disk.wait_until_nearly_full(self._interval_seconds)
+            before = self._wal.first_index()
+            after = await self.compact(is_disk_low=disk.is_nearly_full())
+            if after > before and disk.level is not SpaceLevel.AMPLE:
+                await disk.update_gauge()
+
+    async def compact(self, *, is_disk_low: bool = False) -> int:
         """Compact the log now if possible, and return its first index."""
         driver, wal = self._driver, self._wal
         if (
@@ -73,7 +78,7 @@ class LogCompactor:
             and driver.applied_index - driver.databases.durable_index > self._max_replay_entries
         ):
             await driver.flush()
-        keep = min(self._keep_bytes, LOW_DISK_KEEP_BYTES) if self._is_disk_low() else self._keep_bytes
+        keep = min(self._keep_bytes, LOW_DISK_KEEP_BYTES) if is_disk_low else self._keep_bytes
         target = wal.compaction_point(max_bytes=keep, max_seconds=self._keep_seconds)
         needed = self._needed_index()
         if needed is not None and needed < target:

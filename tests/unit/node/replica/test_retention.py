@@ -9,7 +9,7 @@ from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
-from raftstorage.node.datadir.disk_space import DiskUsage
+from raftstorage.node.datadir.disk_space import MIB, DiskUsage, DiskWatcher, SpaceLevel
 from raftstorage.node.raft.tracker import PeerProgress, ProgressState
 from raftstorage.node.replica.log_compaction import LogCompactor
 from raftstorage.node.replica.retention import (
@@ -121,6 +121,49 @@ def test_retention_for_followers_is_capped(needed: int | None, limit: int | None
     )
     asyncio.run(compactor.compact())
     assert log.base == base
+
+
+@pytest.mark.parametrize(
+    ("reserve_mib", "free_mib", "is_nearly_full"),
+    [(4096, 7373, False), (4096, 4352, False), (4096, 4351, True), (256, 384, False), (256, 383, True)],
+)
+def test_a_disk_is_nearly_full_only_just_above_its_reserve(reserve_mib, free_mib, is_nearly_full):
+    disk = DiskWatcher(lambda: DiskUsage(free_mib * MIB, 1000 * GIB), reserve_mib * MIB)
+    assert not disk.is_nearly_full(), "nothing was measured yet"
+    disk.poll_inline()
+    assert (disk.is_nearly_full(), disk.level) == (is_nearly_full, SpaceLevel.AMPLE)
+
+
+def test_one_poll_ends_a_shortage_that_the_log_has_caused(tmp_path, monkeypatch):
+    """A burst of writes can pass the margin between two polls. The disk is a mock that holds only the log."""
+    monkeypatch.setattr("raftstorage.node.replica.log_compaction.LOW_DISK_KEEP_BYTES", MIB)
+
+    async def work():
+        async with Cluster(tmp_path, 1) as cluster:
+            leader, wal = await cluster.leader(), cluster.wals[1]
+            disk = DiskWatcher(lambda: DiskUsage(10 * MIB - wal.bytes_on_disk(), GIB), 4 * MIB)
+            compactor = LogCompactor(leader, wal, keep_bytes=GIB, keep_seconds=1e9, interval_seconds=1e9)
+            task = asyncio.create_task(compactor.run(disk))
+            for _ in range(8):
+                await leader.wait_applied(leader.propose(bytes(900 << 10)))
+            await disk.poll()
+            assert disk.level is not SpaceLevel.AMPLE
+            await until(lambda: disk.level is SpaceLevel.AMPLE)
+            task.cancel()
+
+    run(work())
+
+
+@pytest.mark.integration
+@pytest.mark.nodes(count=1, disk_reserve_bytes=GIB)
+def test_a_node_shortens_its_log_before_it_rejects_writes(nodes, monkeypatch, wait_for):
+    monkeypatch.setattr("raftstorage.node.replica.log_compaction.LOW_DISK_KEEP_BYTES", 0)
+    node = nodes.nodes[1]
+    first = node.driver.first_index
+    mock_usage = DiskUsage(GIB + 200 * MIB, 100 * GIB)
+    monkeypatch.setattr("raftstorage.node.datadir.disk_space.disk_usage", lambda _: mock_usage)
+    wait_for(lambda: node.driver.first_index > first, "a shorter log", timeout=20)
+    assert node.disk.level is SpaceLevel.AMPLE
 
 
 def test_the_entries_to_replay_after_a_restart_are_limited(tmp_path: Path) -> None:
