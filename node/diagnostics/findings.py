@@ -378,6 +378,11 @@ def _check_members(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
                 f"for {peer.lag_seconds:.0f} s or longer",
                 "check its disk, CPU and network",
             )
+        elif peer.is_catching_up:
+            yield Finding(
+                f"{name} is catching up, and may lack committed entries",
+                "wait until it has caught up before you stop or revert another node",
+            )
     yield from _check_removed_nodes(reply, statuses)
     if reply.joint:
         yield Finding(

@@ -22,6 +22,10 @@ class PeerProgress:
     Attributes:
         next: The index of the next entry to send.
         match: The highest index known to be durable on the peer.
+        earlier_match: The match index on the peer's earlier links, unless the peer has since rejected that entry.
+            The peer's disk may have been rolled back, so nothing is committed on the strength of this index.
+        catch_up_index: The peer is catching up until `match` reaches this index, which covers the entries that
+            were committed before its link opened or this leader was elected.
         silent_ticks: Ticks since the peer's last response, or since tracking began.
         stalled_ticks: Consecutive ticks in which the peer was missing entries and acknowledged none.
         slow_ticks_left: Ticks for which the peer still counts as slow, after it stalled for an election timeout.
@@ -33,6 +37,8 @@ class PeerProgress:
     next: int
     match: int = 0
     state: ProgressState = ProgressState.PROBE
+    earlier_match: int = 0
+    catch_up_index: int = 0
     silent_ticks: int = 0
     stalled_ticks: int = 0
     slow_ticks_left: int = 0
@@ -41,6 +47,11 @@ class PeerProgress:
     sent_commit: int = 0
     inflight: deque[tuple[int, int]] = field(default_factory=deque)
     inflight_bytes: int = 0
+
+    @property
+    def presumed_match(self) -> int:
+        """The end of the peer's log, for reports and for the log's retention. It may be too high."""
+        return max(self.match, self.earlier_match)
 
     def tick(self, last_index: int, election_ticks: int) -> None:
         """Advance the timers by one tick. `last_index` is the end of the leader's log."""
@@ -78,10 +89,19 @@ class PeerProgress:
     def record_ack(self, index: int) -> None:
         """Record that the peer has durably stored all entries up to `index`."""
         if index > self.match:
-            self.match, self.stalled_ticks = index, 0
+            self.match = index
+            if index > self.earlier_match:  # confirming old entries on a new link does not end a stall
+                self.stalled_ticks = 0
         self.next = max(self.next, self.match + 1)
         while self.inflight and self.inflight[0][0] <= index:
             self.inflight_bytes -= self.inflight.popleft()[1]
+
+    def forget_match(self, commit_index: int) -> None:
+        """Make the peer confirm its log again. An intact peer does so in one round trip."""
+        self.earlier_match, self.match = self.presumed_match, 0
+        self.catch_up_index = max(self.catch_up_index, commit_index)
+        if self.earlier_match and self.state is not ProgressState.SNAPSHOT:
+            self.become_probe(self.earlier_match + 1)
 
     def become_probe(self, next_index: int) -> None:
         self.state = ProgressState.PROBE

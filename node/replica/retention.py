@@ -46,7 +46,7 @@ def needed_index(
         if not peer.has_responded:
             needed.append(base)
             continue
-        index = peer.match
+        index = peer.presumed_match
         if peer.state is ProgressState.SNAPSHOT:
             snapshot_index = sent(node)
             if snapshot_index is None or snapshot_index < base:

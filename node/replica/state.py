@@ -72,6 +72,7 @@ class PeerState:
     node_id: int
     match_index: int = 0
     state: str = ""
+    is_catching_up: bool = False
 
     @property
     def is_known(self) -> bool:
@@ -342,7 +343,11 @@ class DriverView(Listeners):
         peers = []
         for node in sorted(core.membership.ids - {self.node_id}):
             known = progress.get(node)
-            peers.append(PeerState(node) if known is None else PeerState(node, known.match, str(known.state)))
+            if known is None:
+                peers.append(PeerState(node))
+            else:
+                is_catching_up = known.match < known.catch_up_index
+                peers.append(PeerState(node, known.presumed_match, str(known.state), is_catching_up))
         return peers
 
 
