@@ -73,7 +73,7 @@ class PeerHello(_message.Message):
     def __init__(self, protocol_version: _Optional[int] = ..., cluster_id: _Optional[str] = ..., node_id: _Optional[int] = ..., to_node_id: _Optional[int] = ..., min_protocol_version: _Optional[int] = ..., instance: _Optional[str] = ..., address: _Optional[str] = ..., version: _Optional[int] = ..., software: _Optional[str] = ..., starts: _Optional[_Union[Starts, _Mapping]] = ..., history: _Optional[str] = ..., past: _Optional[_Iterable[str]] = ..., ip_hints: _Optional[_Mapping[str, str]] = ..., keepalive_ms: _Optional[int] = ..., is_new_copy: _Optional[bool] = ...) -> None: ...
 
 class Starts(_message.Message):
-    __slots__ = ("history", "number", "marks", "inode", "times", "stopped", "planned")
+    __slots__ = ("history", "number", "marks", "inode", "times", "stopped", "planned", "is_proven_copy")
     HISTORY_FIELD_NUMBER: _ClassVar[int]
     NUMBER_FIELD_NUMBER: _ClassVar[int]
     MARKS_FIELD_NUMBER: _ClassVar[int]
@@ -81,6 +81,7 @@ class Starts(_message.Message):
     TIMES_FIELD_NUMBER: _ClassVar[int]
     STOPPED_FIELD_NUMBER: _ClassVar[int]
     PLANNED_FIELD_NUMBER: _ClassVar[int]
+    IS_PROVEN_COPY_FIELD_NUMBER: _ClassVar[int]
     history: int
     number: int
     marks: _containers.RepeatedScalarFieldContainer[int]
@@ -88,7 +89,8 @@ class Starts(_message.Message):
     times: _containers.RepeatedScalarFieldContainer[float]
     stopped: bool
     planned: _containers.RepeatedScalarFieldContainer[float]
-    def __init__(self, history: _Optional[int] = ..., number: _Optional[int] = ..., marks: _Optional[_Iterable[int]] = ..., inode: _Optional[int] = ..., times: _Optional[_Iterable[float]] = ..., stopped: _Optional[bool] = ..., planned: _Optional[_Iterable[float]] = ...) -> None: ...
+    is_proven_copy: bool
+    def __init__(self, history: _Optional[int] = ..., number: _Optional[int] = ..., marks: _Optional[_Iterable[int]] = ..., inode: _Optional[int] = ..., times: _Optional[_Iterable[float]] = ..., stopped: _Optional[bool] = ..., planned: _Optional[_Iterable[float]] = ..., is_proven_copy: _Optional[bool] = ...) -> None: ...
 
 class PeerStatusNote(_message.Message):
     __slots__ = ("disk_full", "applied_index", "zone_note", "integrity")

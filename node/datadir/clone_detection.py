@@ -5,6 +5,9 @@ time a node starts, it therefore appends a random start token to the file `start
 The node sends its tokens (`Starts.marks`) in every handshake, and each peer remembers the latest one. A directory
 that lacks the remembered token is a copy, and is refused.
 
+A copy of a node that has not restarted since has all its tokens, and so looks like a restart. The peers tell the
+two apart by whether the previous start still runs; see `Handshaker._check_start`.
+
 A node that was never copied must never be refused. If the file is corrupt, missing or too short to decide, the
 node is accepted.
 """
@@ -33,6 +36,16 @@ MAX_START_TOKENS = 1000
 MAX_START_TIMES = 20
 #: Number of directories whose latest start token a node remembers.
 MAX_TRACKED_DIRECTORIES = 1000
+#: The advice for a directory whose original is known to run.
+COPY_ADVICE = (
+    "keep the original, and do not start this copy as a member. To use the copy's data, see "
+    "docs/operations/clones.md"
+)
+#: Begins the advice for a directory that may be the original.
+FIND_COPY_ADVICE = (
+    "first look for a second copy, such as a cloned machine, because this directory may be the original "
+    "(docs/operations/clones.md)"
+)
 
 
 def is_copy(directory: Path, inode: int, files: SnapshotFiles = SYSTEM_FILES) -> bool:
@@ -88,13 +101,33 @@ def record_start(
 
 def record_stop(directory: Path, files: SnapshotFiles = SYSTEM_FILES) -> None:
     """Record a clean stop, so that the next start does not count towards a crash loop."""
+    _update(directory, files, pb.Starts(stopped=True), "this stop will be counted as a crash")
+
+
+def record_proven_copy(directory: Path) -> None:
+    """Record that the original of this directory was running, so that the copy does not start again.
+
+    Peers forget a refusal when they restart. A copy that kept trying could reach such a peer before the original.
+    A recovery or an embedded open removes the mark, with its `record_start`.
+    """
+    _update(directory, SYSTEM_FILES, pb.Starts(is_proven_copy=True), "this copy can be started again")
+
+
+def is_proven_copy(directory: Path) -> bool:
+    try:
+        return _read(directory / FILE, SYSTEM_FILES).is_proven_copy
+    except OSError:
+        return False
+
+
+def _update(directory: Path, files: SnapshotFiles, change: pb.Starts, effect_of_failure: str) -> None:
     path = directory / FILE
     try:
         starts = _read(path, files)
-        starts.stopped = True
+        starts.MergeFrom(change)
         write_durably(files, path, seal(starts.SerializeToString()))
     except OSError as error:
-        log.warning("cannot write %s, so this stop will be counted as a crash: %s", path, error)
+        log.warning("cannot write %s, so %s: %s", path, effect_of_failure, error)
 
 
 def _write(files: SnapshotFiles, path: Path, content: bytes) -> None:
@@ -131,6 +164,13 @@ class _LatestStart(NamedTuple):
     token: int
     rejected_token: int = 0
 
+    def has_diverged_from(self, starts: pb.Starts) -> bool:
+        since = starts.number - self.number
+        # A copy that restarts very often drops its old tokens, but can still be recognised by the rejected token.
+        return self.rejected_token in starts.marks or (
+            0 <= since < len(starts.marks) and starts.marks[-1 - since] != self.token
+        )
+
 
 class CloneDetector:
     """Remembers the latest start of each peer's directory.
@@ -142,6 +182,18 @@ class CloneDetector:
     def __init__(self) -> None:
         self._latest: dict[str, _LatestStart] = {}
 
+    def reject(self, instance: str, token: int) -> None:
+        """Refuse the start `token` of the directory `instance` from now on, and all starts that follow it."""
+        if known := self._latest.get(instance):
+            self._latest[instance] = known._replace(rejected_token=token)
+
+    def is_stale(self, instance: str, starts: pb.Starts) -> bool:
+        """Return whether the tokens show that another copy of the directory `instance` has run since."""
+        known = self._latest.get(instance)
+        if known is None or known.history != starts.history or not starts.marks:
+            return False
+        return starts.number < known.number or known.has_diverged_from(starts)
+
     def accept(self, instance: str, starts: pb.Starts) -> bool:
         """Return False if `starts` comes from a copy of the directory `instance`.
 
@@ -149,17 +201,12 @@ class CloneDetector:
         """
         if not instance or not starts.marks:  # the peer runs an older release, or could not write its start tokens
             return True
+        is_accepted = not self.is_stale(instance, starts)
         reported = _LatestStart(starts.history, starts.number, starts.marks[-1])
         known = self._latest.pop(instance, reported)
         if known.history != reported.history:
             known = reported
-        since = reported.number - known.number
-        # A copy that restarts very often drops its old tokens, but can still be recognised by the rejected token.
-        has_diverged = known.rejected_token in starts.marks or (
-            0 <= since < len(starts.marks) and starts.marks[-1 - since] != known.token
-        )
-        is_accepted = since >= 0 and not has_diverged
-        stray = reported.token if has_diverged else known.rejected_token
+        stray = reported.token if known.has_diverged_from(starts) else known.rejected_token
         self._latest[instance] = (reported if is_accepted else known)._replace(rejected_token=stray)
         if len(self._latest) > MAX_TRACKED_DIRECTORIES:
             del self._latest[next(iter(self._latest))]

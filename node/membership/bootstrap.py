@@ -21,6 +21,7 @@ from dataclasses import replace
 from enum import Enum
 from typing import Protocol
 
+from raftstorage.node.datadir.clone_detection import COPY_ADVICE, is_proven_copy
 from raftstorage.node.datadir.identity import (
     DirectoryError,
     NodeDirectory,
@@ -42,6 +43,10 @@ from raftstorage.node.options import NodeOptions
 from raftstorage.node.rpc.tls import is_loopback
 from raftstorage.node.versions import Versions
 from raftstorage.node.wal import Wal
+
+#: How long a starting node waits for an answer at its own address. A pod's name may still lead to its old IP
+#: address, where nothing answers, so every restart can take this much longer.
+TWIN_TIMEOUT_SECONDS = 1.0
 
 
 class PeerState(Enum):
@@ -136,6 +141,7 @@ async def resolve_identity(directory: NodeDirectory, options: NodeOptions, versi
     """
     found = directory.metadata
     if found is not None and found.identity.node_id:
+        await _refuse_copy(directory, found.identity, options.advertised)
         await _check_join_targets(directory, found.identity, options)
         wanted = options.identity()
         # The member list may have been edited since the cluster id was derived from it: see `check_member_list`.
@@ -242,6 +248,29 @@ async def _check_founder(options: NodeOptions, identity: NodeIdentity) -> None:
             f"empty directories: {describe_peer_states(unreachable, errors)}"
         )
         await asyncio.sleep(backoff_delay(min(attempt, 1)))
+
+
+async def _refuse_copy(directory: NodeDirectory, identity: NodeIdentity, address: str) -> None:
+    """Raise DirectoryError if a voter has refused this copy before, or if the node already runs at `address`.
+
+    This process does not listen yet, so an answer comes from another copy. The node's jobs connect to `address`,
+    and would act on that copy.
+    """
+    problem = f"{directory.path} is a copy of node {identity.node_id}"
+    if is_proven_copy(directory.path):
+        raise DirectoryError(f"{problem}, which was still running when this copy last started: {COPY_ADVICE}")
+    if not identity.instance or address.endswith(":0"):
+        return
+    try:
+        async with asyncio.timeout(TWIN_TIMEOUT_SECONDS):
+            running = (await identify_nodes([address])).get(address)
+    except TimeoutError:
+        return
+    if running is not None and running.instance == identity.instance:
+        raise DirectoryError(
+            f"{problem}, which is already running at {address}. Find out which of the two is the original, and "
+            "keep both directories until then (docs/operations/clones.md)"
+        )
 
 
 async def _check_join_targets(directory: NodeDirectory, identity: NodeIdentity, options: NodeOptions) -> None:

@@ -229,9 +229,10 @@ class PeerTransport(raft_pb2_grpc.PeersServicer):
         on_refused: Callable[[PeerProblem], None] = lambda problem: None,
         on_gone: Callable[[int], None] = lambda peer: None,
     ) -> None:
+        self._links: dict[int, Link] = {}
         #: Also used to build the hello of a snapshot request.
         self.handshaker = Handshaker(
-            identity, versions, instance, address, known_instance, membership, on_handshake
+            identity, versions, instance, address, known_instance, membership, on_handshake, self._links.get
         )
         #: Serves a Snapshot call after its hello has been accepted, by writing chunks to the gRPC context.
         self.serve_snapshot: Callable[[PeerInfo, pb.SnapshotRequest, Any], Awaitable[None]] | None = None
@@ -248,7 +249,6 @@ class PeerTransport(raft_pb2_grpc.PeersServicer):
         self._on_refused = on_refused
         self._on_gone = on_gone
         self._problems = ProblemTracker(lambda: asyncio.get_running_loop().time())
-        self._links: dict[int, Link] = {}
         self._addresses: dict[int, str] = {}
         self._dialers: dict[int, Dialer] = {}
         self._tasks: set[asyncio.Task[None]] = set()
@@ -452,6 +452,9 @@ class PeerTransport(raft_pb2_grpc.PeersServicer):
             self._record_dial_failure(
                 dialer, f"{error.code().name}: {error.details()}", kind, refused_us=bool(kind)
             )
+            if kind == RefusalKind.POSTPONED and peer not in self._links:
+                dialer.request_dial()  # the peer decides within seconds, so ask again without the long backoff
+                return True
             return not kind and error.code() not in ACCESS_DENIED_CODES
         except HelloRefused as refused:
             self._record_dial_failure(dialer, str(refused), refused.kind)
