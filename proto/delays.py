@@ -67,9 +67,15 @@ _CAUSES = {
     ),
     Delay.DIVERGED: (
         "the backup has another history than the database",
-        "if the database has lost commits that the backup has, stop the applications and restore the backup "
+        "first check whether a clone of this cluster has written to the backup (docs/operations/clones.md). If "
+        "not, and the database has lost commits that the backup has, stop the applications and restore the backup "
         "(docs/operations/restore.md). Otherwise keep that backup, back up to a new location, and run "
         "raftstorage unsubscribe {subscriber}",
+    ),
+    Delay.OTHER_SOURCE: (
+        "another copy of this cluster seems to be backing up there",
+        "give a clone its own backup location (docs/operations/clones.md). If no other copy runs, the backup "
+        "continues within five minutes",
     ),
     Delay.LOCATION_REFUSED: (
         "the job cannot use that location, and saves nothing",

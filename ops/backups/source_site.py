@@ -189,6 +189,8 @@ def check_ancestry(archive: Archive, cluster: Cluster, position: Position) -> Po
         reason = "it is another database, or was rolled back to an older copy"
     raise Diverged(
         f"{location} has {lost}, but the database does not: {reason}. "
+        "A clone of this cluster may also have written to the backup, so rule that out first "
+        "(docs/operations/clones.md). "
         "If you need the backup's later commits, stop the applications and restore the backup "
         "(docs/operations/restore.md). Otherwise back the database up to an empty location; the existing backup "
         "is unchanged"

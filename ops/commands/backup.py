@@ -135,7 +135,13 @@ def make(
             rules = None
             echo(f"warning: --keep is not applied to one database of {enclosing}. Prune that location", err=True)
         with open_backup_job(
-            archive, from_, wait_timeout, keep=rules, require_existing=require_existing, expected_every=expected
+            archive,
+            from_,
+            wait_timeout,
+            keep=rules,
+            require_existing=require_existing,
+            expected_every=expected,
+            is_continuous=follow,
         ) as run:
             try:
                 with track_bytes("backing up", run.estimate_initial_bytes()) as moved:
