@@ -98,6 +98,10 @@ spec:
             - -c
             - |
               ordinal=${POD_NAME##*-}
+              {{- /* A single node dials nobody, and serves through its Service even if its address is wrong. If it is a
+                     copy, it finds the original at that address, and exits. */}}
+              {{- $isSingle := ternary `[ "$ordinal $REPLICAS $READ_REPLICAS" = "0 1 0" ]` "" (eq (include "raftstorage.initialMembers" .) "1") }}
+              {{- include "raftstorage.namespaceCheck" (dict "root" . "unless" $isSingle) | nindent 14 }}
               {{- $set.identity | nindent 14 }}
               [ -z "$ZONE" ] || set -- --zone="$ZONE" "$@"
               exec python -m raftstorage.node "$@"
@@ -165,6 +169,7 @@ spec:
             - name: RAFTSTORAGE_TLS
               value: /tls
             {{- end }}
+            {{- include "raftstorage.namespaceVariable" . | nindent 12 }}
             - name: POD_NAME
               valueFrom:
                 fieldRef:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from tests.campaigns.kubernetes import (
     alerts,
+    copies,
     features,
     machines,
     operations,
@@ -19,6 +20,7 @@ from tests.campaigns.kubernetes import (
 EXCLUSIVE = {
     "connect": operations.check_connect,
     "dns-cache": operations.check_dns_cache,
+    "copied-namespace": copies.check_copied_namespace,
     "plone": plone.check_plone,
     "replace-release": replacement.check_replacement,
     "machines": machines.check_machines,

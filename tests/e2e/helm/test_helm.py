@@ -439,7 +439,8 @@ def test_rollback_needs_no_leader_if_no_member_is_removed(
     fake.write_text(f"#!/bin/sh\nprintf '%s\\n' \"$@\"\nexit {exit_code}\n")
     fake.chmod(0o755)
     command = container["command"] + container["args"]
-    done = subprocess.run(command, env={"PATH": f"{tmp_path}:/usr/bin:/bin"}, capture_output=True, text=True)
+    variables = {"PATH": f"{tmp_path}:/usr/bin:/bin", "CHART_POD_NAMESPACE": "db"}
+    done = subprocess.run(command, env=variables, capture_output=True, text=True)
     assert (done.returncode, done.stdout.split()) == (status, ["member", "leave", *container["args"]])
 
 
@@ -634,7 +635,7 @@ def test_a_release_follows_another_cluster(helm: str) -> None:
     manifests = parse(template(helm, sets))
     follower = manifests["Deployment", "demo-raftstorage-follower"]["spec"]
     (container,) = follower["template"]["spec"]["containers"]
-    assert container["command"] == ["raftstorage", "follow"]
+    assert container["command"][4:] == ["raftstorage", "follow"]
     site, to, tls = container["args"]
     assert (site, tls) == ("there:7441,other:7441", "--site-tls=/site-tls")
     assert len(to.removeprefix("--to=").split(",")) == 3

@@ -95,7 +95,7 @@ def test_drill_may_delete_only_the_releases_nodes(helm: str) -> None:
     manifests = parse(template(helm, MATRIX["drilled"]))
     pod = pods_of(manifests)["CronJob", f"{NAME}-drill"]["spec"]
     (container,) = pod["containers"]
-    assert container["command"] + container["args"] == [
+    assert container["command"][4:] + container["args"] == [
         *["raftstorage", "drill", "lose-disk"],
         *["--target=kubernetes:db/demo", "--yes", "--max-gap=5s"],
     ]

@@ -21,6 +21,8 @@ CHART = ROOT / "helm" / "raftstorage"
 #: The C implementation is ten times as fast, but PyYAML can be installed without it.
 SAFE_LOADER = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
 
+NAMESPACE_SOURCE = {"fieldRef": {"fieldPath": "metadata.namespace"}}
+
 #: (kind, name) -> manifest.
 Manifests = dict[tuple[str, str], dict[str, Any]]
 
@@ -120,6 +122,8 @@ def environment(manifests: Manifests, stateful: dict[str, Any], ordinal: int, ip
             value = manifests["ConfigMap", reference["name"]]["data"][reference["key"]]
         elif source == {"fieldRef": {"fieldPath": "metadata.name"}}:
             value = f"{stateful['metadata']['name']}-{ordinal}"
+        elif source == NAMESPACE_SOURCE:
+            value = stateful["metadata"]["namespace"]
         elif source == {"fieldRef": {"fieldPath": "status.podIP"}}:
             value = ip
         elif source == {"fieldRef": {"fieldPath": "spec.nodeName"}}:
@@ -136,7 +140,10 @@ def task_environment(pod: dict[str, Any], secrets: Path) -> dict[str, str]:
     (container,) = pod["containers"]
     folders = [secrets / each["secretRef"]["name"] for each in container.get("envFrom", [])]
     found = {file.name: file.read_text() for folder in folders for file in folder.iterdir()}
-    return found | {each["name"]: each["value"] for each in container["env"]}
+    return found | {
+        each["name"]: "db" if each.get("valueFrom") == NAMESPACE_SOURCE else each["value"]
+        for each in container["env"]
+    }
 
 
 def mounted(pod: dict[str, Any]) -> dict[str, str]:

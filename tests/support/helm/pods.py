@@ -186,9 +186,10 @@ def task_pod(manifests: Manifests, task: str) -> dict[str, Any]:
 
 
 def command(pod: dict[str, Any]) -> list[str]:
+    """Return a pod's command. A task's namespace check is left out: `test_helm_copies` runs it."""
     (container,) = pod["containers"]
     args: list[str] = container["command"] + container["args"]
-    return args
+    return args[4:] if args[2].endswith('exec "$@"\n') else args
 
 
 def values(**given: int) -> list[str]:
