@@ -350,6 +350,8 @@ def _check_members(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
     margin = ". Commits stop if another voter fails" if spare == 0 else ""
     if spare > 0:
         margin = f". The cluster can lose {format_count(spare, 'more voter')}"
+    # After a machine's reset, the leader takes its old link for alive for a few seconds.
+    leaderless = {each.node_id for each in list_replies(statuses) if not each.leader_id}
     for peer in reply.peers:
         name = f"node {peer.node_id}" + (f" at {peer.address}" if peer.address else "")
         more, is_grave = (margin, spare <= 0) if is_voter(peer) else ("", False)
@@ -378,7 +380,7 @@ def _check_members(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
                 f"for {peer.lag_seconds:.0f} s or longer",
                 "check its disk, CPU and network",
             )
-        elif peer.is_catching_up:
+        elif peer.is_catching_up or peer.node_id in leaderless:
             yield Finding(
                 f"{name} is catching up, and may lack committed entries",
                 "wait until it has caught up before you stop or revert another node",
