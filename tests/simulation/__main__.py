@@ -29,6 +29,7 @@ from tests.simulation.hosting import DATABASES_SCENARIO, FLOOD_SCENARIO
 from tests.simulation.mutants.catalog import BY_NAME, CAUGHT, CAUGHT_FILE, FOCUS, MUTANTS
 from tests.simulation.replacement import REPLACEMENT_SCENARIO
 from tests.simulation.restores import RESTORE_SCENARIO
+from tests.simulation.reverts import REVERT_SCENARIO
 from tests.simulation.shrink import describe_run, shrink
 from tests.simulation.simulation import Plan, Result, Simulation
 from tests.simulation.witnesses import GROWTH_SCENARIO, WITNESS_SCENARIO
@@ -57,6 +58,7 @@ def main(
         raise typer.BadParameter(f"choose from: {', '.join(BY_NAME)}", param_hint="--mutant")
     plans = (
         RESTORE_SCENARIO,
+        REVERT_SCENARIO,
         DATABASES_SCENARIO,
         FLOOD_SCENARIO,
         WITNESS_SCENARIO,

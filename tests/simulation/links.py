@@ -135,6 +135,7 @@ class SimLinks:
             self.clock,
             dialled=node.id < peer_id,
         )
+        node.record_new_link(peer_id)
         task = self._loop.create_task(link.run(call))
         task.add_done_callback(lambda task: (task.result(), call.send(None)))
         self._tasks.add(task)

@@ -59,6 +59,7 @@ class Host(Protocol):
     loop: SimLoop | None
 
     def receive(self, message: Message, status: PeerStatus) -> None: ...
+    def record_new_link(self, peer: int) -> None: ...
     def record_peer_gone(self, peer: int) -> None: ...
     def record_partial_message(self, peer: int) -> None: ...
     async def serve(self, requests: AsyncIterator[pb.RequestBatch], context: Any) -> None: ...
@@ -240,6 +241,12 @@ class Network:
         for pipe in list(self._pipes):
             if name in (pipe.source, pipe.target):
                 pipe.broken()
+
+    def report_start(self, node: int) -> None:
+        """Report a new link from `node` to the running nodes, as its handshakes would."""
+        for host in self.hosts.values():
+            if host.loop is not None:
+                host.loop.call_soon(host.record_new_link, node)
 
     def report_exit(self, node: int) -> None:
         """Let each peer find out that the process of `node` has ended, unless a partition is in the way."""

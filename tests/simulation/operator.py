@@ -10,6 +10,7 @@ from raftstorage.node.membership.members import NoSuchMember
 from raftstorage.node.raft.membership import MemberRole, MembershipError
 from raftstorage.node.raft.types import NotLeader
 from raftstorage.node.replica.driver import LeadershipLost
+from raftstorage.node.versions import FEATURE_LEVEL
 
 from tests.simulation.node import SimNode
 from tests.simulation.world import Violation, World
@@ -22,8 +23,8 @@ CHANGE_SECONDS = 3.0
 class Operator:
     """Requests membership changes from the leader.
 
-    `new_node(id, address)` creates and starts a joining node. `host` is the prefix of its address, and `version`
-    is its feature level. Directory ids up to `taken` belong to the initial members.
+    `new_node(id, address)` creates and starts a joining node. `host` is the prefix of its address.
+    Directory ids up to `taken` belong to the initial members.
     """
 
     def __init__(
@@ -33,14 +34,12 @@ class Operator:
         new_node: Callable[[int, str], None],
         host: str = "new",
         taken: int = 0,
-        version: int = 1,
     ) -> None:
         self._world = world
         self._nodes = nodes
         self._new_node = new_node
         self._host = host
         self._taken = taken
-        self._version = version
         self.changes = 0  # number of successful changes
         self._directories = 0  # number of nodes that have asked to join
         self._ids: dict[int, str] = {}  # directory id of each assigned node id
@@ -57,7 +56,7 @@ class Operator:
         if what == "let in" and len(self._nodes) < MAX_NODES:
             self._directories += 1
             instance = f"{self._taken + self._directories:032x}"
-            work = partial(leader.members.admit, f"{self._host}{self._directories}:1", instance, self._version)
+            work = partial(leader.members.admit, f"{self._host}{self._directories}:1", instance, FEATURE_LEVEL)
             if number % 3 == 0:  # send the request three times, and lose all responses but the last
                 heard = False
                 for seconds, last in ((0.05, False), (0.4, True)):

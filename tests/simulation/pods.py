@@ -69,6 +69,7 @@ class PodNode(SimNode):
     """A node that also simulates handshakes, maintains the membership and serves admin calls."""
 
     tick_seconds = 0.25  # slow ticks, because these runs are long
+    initial_level = 0  # the handshakes raise it, as in production
     options: NodeOptions  # the pod's options in this incarnation
 
     def __init__(

@@ -8,6 +8,7 @@ from itertools import product
 from typing import Any, NamedTuple
 
 from raftstorage.node.raft.membership import MembershipError
+from raftstorage.node.versions import FEATURE_LEVEL
 
 from tests.simulation.availability import RULE_SECONDS, OutageCheck
 from tests.simulation.network import Network
@@ -46,7 +47,7 @@ class ReplacementCheck(OutageCheck):
             for node in {*self._nodes, new_id} - {old.id}:
                 network.cuts |= {(old.name, f"n{node}"), (f"n{node}", old.name)}
             self._await_commits("the old node was cut off")
-        self._ask_leader(lambda node: node.members.admit(old.address, f"{new_id:032x}", 1))
+        self._ask_leader(lambda node: node.members.admit(old.address, f"{new_id:032x}", FEATURE_LEVEL))
         start_node(new_id, old.address)
         network.moved_addresses[old.address] = self._nodes[new_id]
         network.stale_resolvers = {client.name for client in clients if case.has_stale_dns}

@@ -15,7 +15,7 @@ from raftstorage.node.engine.store.blob_files import SUFFIX
 from raftstorage.node.engine.store.kv import Change, KeyValueStore
 from raftstorage.node.engine.types import ApplyResult
 from raftstorage.node.raft.types import Entry
-from raftstorage.proto import SITES_LEVEL
+from raftstorage.node.versions import FEATURE_LEVEL
 
 from tests.simulation.blob_files import SimBlobFiles
 from tests.simulation.model_disk import ModelDisk
@@ -110,15 +110,11 @@ class SimStore(MemoryStore):
         self._pending.clear()
 
 
-def supports_old_levels(index: int) -> bool:
-    """Alternate between the behaviour before and after a feature level upgrade, for the entry after `index`."""
-    return index % 8 > 0
-
-
 class SimDatabases(Databases):
     """The production state machine, with crash points and small blob chunks.
 
     It ends a write batch after each entry for whose index `is_observed` is true, and then calls `observe`.
+    `initial_level` is the feature level until the first membership entry.
     """
 
     def __init__(
@@ -128,7 +124,9 @@ class SimDatabases(Databases):
         is_observed: Callable[[int], bool] = lambda index: False,
         observe: Callable[[], None] = lambda: None,
         retention: int = TRANSACTION_ID_RETENTION,
+        initial_level: int = FEATURE_LEVEL,
     ) -> None:
+        self._initial_level = initial_level
         self._point = point
         self._is_observed = is_observed
         self._observe = observe
@@ -145,8 +143,8 @@ class SimDatabases(Databases):
         return engine
 
     def _supports_level(self, level: int) -> bool:
-        """Always support the levels from SITES_LEVEL on, because no cluster follows another one below them."""
-        return level >= SITES_LEVEL or supports_old_levels(self.shared.staged_index)
+        shared = self.shared
+        return type(shared).supports_level(shared, level) if shared.membership else level <= self._initial_level
 
     def _pack_step(self, packs: Packs, budget: int) -> bool:
         """Remove only a few records per step, with a crash point on either side."""
