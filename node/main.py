@@ -17,7 +17,8 @@ from typing import Any
 import typer
 import typer.main
 from raftstorage.node.datadir.identity import DirectoryError
-from raftstorage.node.engine.types import EngineError, EngineWriteError
+from raftstorage.node.diagnostics.problems import format_problem
+from raftstorage.node.engine.types import EngineError
 from raftstorage.node.membership.join import JoinError
 from raftstorage.node.monitoring.tracing import start_tracing
 from raftstorage.node.node import Node
@@ -29,6 +30,8 @@ from raftstorage.node.process.runtime import (
     EXIT_DIRECTORY,
     EXIT_FATAL,
     SWITCH_INTERVAL_SECONDS,
+    advise_on_exit,
+    choose_exit_status,
     run_in_thread,
     trim_memory_until,
 )
@@ -166,9 +169,9 @@ def main(arguments: Sequence[str]) -> int:
             _run(status)
     except (_UsageError, OptionError, SettingsError, TlsError, TokenError) as error:
         return report_failure(EXIT_OPTIONS, getattr(error, "format_message", error.__str__)())
-    except EngineWriteError as error:
-        return report_failure(EXIT_FATAL, error)
-    except (WalError, EngineError) as error:
+    except EngineError as error:
+        return report_failure(choose_exit_status(error), error)
+    except WalError as error:
         return report_failure(EXIT_CORRUPT, error)
     except PortInUse as error:
         return report_failure(EXIT_PORT, error)
@@ -183,6 +186,8 @@ def main(arguments: Sequence[str]) -> int:
 
 def report_failure(status: int, problem: object) -> int:
     """Print `problem` as one line on stderr, and return `status`."""
+    if isinstance(problem, Exception) and (advice := advise_on_exit(problem, status)):
+        problem = format_problem(str(problem).rstrip("."), advice)
     sys.stderr.write(f"raftstorage node: {' '.join(str(problem).split())}\n")
     sys.stderr.flush()
     return status

@@ -16,7 +16,6 @@ from __future__ import annotations
 
 import asyncio
 import enum
-import errno
 import logging
 import os
 from collections.abc import Awaitable, Callable, Collection, Set
@@ -28,6 +27,7 @@ from typing import NamedTuple
 from raftstorage.node.datadir.identity import NodeDirectory
 from raftstorage.node.diagnostics.notices import LOW_SPACE_RESERVES
 from raftstorage.node.diagnostics.problems import format_problem
+from raftstorage.node.engine.types import is_disk_full
 from raftstorage.node.raft.quorum import is_vote_lost
 from raftstorage.node.wal.files import SYSTEM
 
@@ -42,7 +42,6 @@ MAX_SHORTAGE_MARGIN_BYTES = 256 * MIB
 
 BALLAST_FILE = "spare"
 MIN_BALLAST_BYTES, MAX_BALLAST_BYTES = 2 << 20, 64 << 20
-_DISK_FULL_ERRNOS = (errno.ENOSPC, errno.EDQUOT)
 
 
 class SpaceLevel(enum.Enum):
@@ -351,7 +350,7 @@ def explain_disk_full(
 
     `next_step` tells the operator what to do after freeing space.
     """
-    if isinstance(error, DiskFull) or not any(os.strerror(number) in str(error) for number in _DISK_FULL_ERRNOS):
+    if isinstance(error, DiskFull) or not is_disk_full(error):
         return error
     return DiskFull(
         f"{error}. The disk of {directory} is full: free up space until df shows "

@@ -7,6 +7,7 @@ import re
 from pathlib import Path
 from typing import NamedTuple
 
+from raftstorage.node.engine.types import is_inaccessible
 from raftstorage.node.snapshots.files import SYSTEM_FILES, SnapshotFiles, write_durably
 from raftstorage.node.snapshots.install import REMOVED_PREFIX
 
@@ -24,7 +25,10 @@ class IntegrityRecord(NamedTuple):
 
 
 def read_record(directory: Path, files: SnapshotFiles = SYSTEM_FILES) -> IntegrityRecord:
-    """Return the record of a data directory. An unreadable record is a finding, because it may have held one."""
+    """Return the record of a data directory. A corrupt record is a finding, because it may have held one.
+
+    Raises OSError if the file is inaccessible.
+    """
     try:
         content = json.loads(files.read_all(directory / RECORD_FILE))
         if not (finding := str(content["finding"])).isprintable():  # a status reply cannot hold a lone surrogate
@@ -33,6 +37,8 @@ def read_record(directory: Path, files: SnapshotFiles = SYSTEM_FILES) -> Integri
     except FileNotFoundError:
         return IntegrityRecord()
     except (OSError, ValueError, KeyError, TypeError, OverflowError, RecursionError) as error:
+        if is_inaccessible(error):
+            raise
         return IntegrityRecord(f"cannot read {RECORD_FILE}: {error}")
 
 

@@ -1,6 +1,7 @@
 """The format of the problems that a node reports about itself, in `StatusReply.problems` and in its log."""
 
 CORRUPTION_PAGE = "docs/operations/corruption.md"
+ACCESS_ADVICE = "check the owner and the permissions of the node's files, and its limits on open files and memory"
 _ADVICE_SEPARATOR = ". To fix this, "
 
 

@@ -31,7 +31,7 @@ from raftstorage.node.engine.schema import MEMBERSHIP_KEY, seal, unseal
 from raftstorage.node.engine.sites.sites import Sites
 from raftstorage.node.engine.state import EngineState
 from raftstorage.node.engine.store.kv import Change
-from raftstorage.node.engine.types import ApplyResult, EngineError, Pack, is_environment_error
+from raftstorage.node.engine.types import ApplyResult, EngineError, Pack
 from raftstorage.node.engine.verify import DatabaseScan, StateDigest
 from raftstorage.node.raft.types import Entry, EntryKind
 from raftstorage.proto import EPOCHS_LEVEL
@@ -317,10 +317,9 @@ class Engine:
 
     def report_failed_read(self, error: EngineError) -> None:
         """Report a failure that has changed no state. Raises `error` if the node cannot continue after it."""
-        if self.state.shared.on_corruption is None:
+        if self.state.shared.on_failed_read is None:
             raise error
-        if not is_environment_error(error):
-            self.state.shared.on_corruption(error)
+        self.state.shared.on_failed_read(error)
 
     def approximate_objects(self) -> int:
         """Return the approximate number of objects."""

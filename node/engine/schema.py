@@ -58,7 +58,7 @@ from collections.abc import Callable, Iterator
 from typing import NamedTuple
 
 import google_crc32c
-from raftstorage.node.engine.types import Z64, EngineError
+from raftstorage.node.engine.types import Z64, EngineError, UnsupportedFormat
 from raftstorage.proto import storage_pb2 as pb
 
 #: Database format versions. A database stays in COPIED_CHUNKS_FORMAT until it first links a blob chunk, has a
@@ -165,7 +165,7 @@ def read_state(sealed: bytes) -> tuple[StoredState, int]:
     if format_version == 1:
         _form, index, last_tid, next_oid, objects = _STATE_1.unpack(value)
         return StoredState(index, 0, last_tid, next_oid, objects), format_version
-    raise EngineError(
+    raise UnsupportedFormat(
         f"the database has format {format_version}, but this version supports only formats up to {FORMAT}"
     )
 

@@ -60,8 +60,8 @@ class SharedState:
     #: The cluster's state of the blob tier. Maintained by the default database's `Tier`, and never modified.
     tier: pb.TierState
 
-    #: Receives the corrupt data that a read or a verification has found. None makes a corrupt read fatal.
-    on_corruption: Callable[[object], None] | None = None
+    #: Receives the failures that a read or a verification has met. None makes a failed read fatal.
+    on_failed_read: Callable[[EngineError], None] | None = None
     #: Whether the store's tables may be corrupt. Packs then wait, because they read every record.
     are_tables_suspect = False
 

@@ -7,7 +7,6 @@ settings or hash order. An `oid`, `tid` or `serial` is 8 bytes long; see `storag
 from __future__ import annotations
 
 import errno
-import os
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol
@@ -20,7 +19,75 @@ MAX_CONFLICTS = 100
 
 
 class EngineError(Exception):
-    """The state on disk is invalid, for example a checksum mismatch, a missing key or another node's directory."""
+    """The state on disk is invalid, for example a checksum mismatch, a missing key or another node's directory.
+
+    The subclasses are the other kinds of storage failure. A failure gets its kind where it arises, so no handler
+    needs to interpret the message. `errno` is the system's error number, if that has decided the kind.
+    """
+
+    #: Whether the failure is evidence of corrupt data.
+    is_corrupt = True
+
+    def __init__(self, message: str = "", errno: int | None = None) -> None:
+        super().__init__(message)
+        self.errno = errno
+
+    def with_message(self, message: str) -> EngineError:
+        """Return an error of the same kind. It has no traceback, which could keep an iterator open."""
+        return type(self)(message, self.errno)
+
+
+class TableCorrupt(EngineError):
+    """RocksDB cannot read a table or its manifest, so a compaction or a pack could fail too."""
+
+
+class EngineAccessError(EngineError):
+    """The system has refused an access, for lack of permissions, descriptors or memory. The data may be intact."""
+
+    is_corrupt = False
+
+
+class EngineWriteError(EngineError):
+    """The state could not be written. The data on disk is out of date but intact."""
+
+    is_corrupt = False
+
+
+class UnsupportedFormat(EngineError):
+    """A later release has written the database."""
+
+    is_corrupt = False
+
+
+_ACCESS_ERRNOS = (errno.EACCES, errno.EPERM, errno.EMFILE, errno.ENFILE, errno.ENOMEM, errno.EAGAIN, errno.ENOLCK)
+_DISK_FULL_ERRNOS = (errno.ENOSPC, errno.EDQUOT)
+_WRITE_ERRNOS = (*_DISK_FULL_ERRNOS, errno.EROFS, errno.EMLINK, errno.EXDEV, errno.EOPNOTSUPP)
+#: The kind of each error number that says nothing about the data.
+ERROR_TYPES: dict[int, type[EngineError]] = {
+    **dict.fromkeys(_ACCESS_ERRNOS, EngineAccessError),
+    **dict.fromkeys(_WRITE_ERRNOS, EngineWriteError),
+}
+
+
+def classify_failure(error: Exception, message: str = "") -> EngineError:
+    """Return the EngineError for a failure to read or link a data file. An EngineError keeps its kind."""
+    if isinstance(error, EngineError):
+        return error.with_message(message or str(error))
+    number = getattr(error, "errno", 0)
+    return ERROR_TYPES.get(number, EngineError)(message or str(error), number)
+
+
+def is_inaccessible(error: BaseException) -> bool:
+    return isinstance(error, EngineAccessError) or getattr(error, "errno", 0) in _ACCESS_ERRNOS
+
+
+def is_disk_full(error: BaseException | None) -> bool:
+    """Return whether a full disk or quota has caused `error`."""
+    return error is not None and (getattr(error, "errno", 0) in _DISK_FULL_ERRNOS or is_disk_full(error.__cause__))
+
+
+def is_environment_error(error: EngineError) -> bool:
+    return not error.is_corrupt
 
 
 class CommandRejected(Exception):
@@ -61,22 +128,6 @@ class DatabaseDropped(OperationInterrupted):
 
     def __init__(self) -> None:
         super().__init__("the database was dropped")
-
-
-class EngineWriteError(EngineError):
-    """The state could not be written. The data on disk is out of date but intact."""
-
-
-#: Errors from exhausted resources and missing permissions. RocksDB reports them only as text.
-_ENVIRONMENT_ERRORS = tuple(
-    os.strerror(getattr(errno, name))
-    for name in ("ENOSPC", "EDQUOT", "EMFILE", "ENFILE", "EMLINK", "ENOMEM", "EAGAIN", "EROFS", "EACCES", "EPERM")
-)
-
-
-def is_environment_error(error: BaseException | str) -> bool:
-    """Return whether a failed access says nothing about the data, because the system did not attempt it."""
-    return any(text in str(error) for text in _ENVIRONMENT_ERRORS)
 
 
 class Revision(NamedTuple):

@@ -5,7 +5,6 @@ A check has three outcomes: an empty `Damage`, a `Damage` with findings, and `Ch
 
 from __future__ import annotations
 
-import re
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -16,7 +15,7 @@ from raftstorage.node.engine.databases import Databases
 from raftstorage.node.engine.schema import FileExtent, read_file_extent, unseal
 from raftstorage.node.engine.store.blob_files import SUFFIX, BlobFiles
 from raftstorage.node.engine.store.kv import ALL_FAMILIES, NAMED_FAMILIES, Item, KeyValueStore
-from raftstorage.node.engine.types import EngineError, is_environment_error
+from raftstorage.node.engine.types import EngineError, TableCorrupt, classify_failure
 from raftstorage.node.engine.verify import scan_batches
 from raftstorage.node.wal import WalError
 from raftstorage.node.wal.check import SegmentState, check_segment
@@ -25,8 +24,6 @@ from raftstorage.node.wal.check import SegmentState, check_segment
 STEP_BYTES = 1 << 20
 #: Limits for the chunks that a single iterator reads. RocksDB reads ahead only within an iterator.
 CHUNK_BATCH_ITEMS, CHUNK_BATCH_BYTES = 10_000, 16 << 20
-#: rocksdict passes on only the text of an error.
-_ROCKSDB_ERROR = re.compile(r"(Corruption|IO error):.*")
 
 
 class CheckFailed(Exception):
@@ -82,26 +79,21 @@ class Damage:
     def finding(self) -> str:
         return self.tables or self.data or self.log or self.metadata
 
+    def as_error(self) -> EngineError | None:
+        error_type = TableCorrupt if self.tables else EngineError
+        return error_type(self.finding) if self.finding else None
+
 
 #: Runs a check off the event loop. Raises CheckFailed.
 Checker = Callable[[CheckRequest], Awaitable[Damage]]
 
 
-def describe_damage(error: BaseException | str) -> str:
-    """Return the finding that an error proves. Raises CheckFailed if the error says nothing about the data."""
-    if is_environment_error(error):
-        raise CheckFailed(str(error))
-    return str(error)
-
-
-def is_table_error(text: str) -> bool:
-    """Return whether RocksDB has reported that it cannot read one of its files, other than a blob file."""
-    return _ROCKSDB_ERROR.search(text) is not None and not _is_blob_file_error(text)
-
-
-def _is_blob_file_error(text: str) -> bool:
-    cause = match[0].lower() if (match := _ROCKSDB_ERROR.search(text)) else ""
-    return "blob" in cause and ".sst" not in cause
+def describe_damage(error: Exception, message: str = "") -> str:
+    """Return the finding that a failed read proves. Raises CheckFailed if it says nothing about the data."""
+    failure = classify_failure(error, message)
+    if not failure.is_corrupt:
+        raise CheckFailed(str(failure))
+    return str(failure)
 
 
 def check_databases(request: CheckRequest, open_copy: Callable[[], Databases], damage: Damage) -> Iterator[None]:
@@ -142,10 +134,10 @@ def _scan_chunks(store: KeyValueStore, family: str, damage: Damage) -> Iterator[
     Neither a compaction nor a pack reads such a chunk, so a pack can still remove it.
     """
 
-    def record(problem: str) -> None:
-        if not _is_blob_file_error(problem):
-            raise EngineError(problem)
-        damage.data = damage.data or describe_damage(f"in a .blob file, {problem}")
+    def record(error: EngineError) -> None:
+        if isinstance(error, TableCorrupt):
+            raise error
+        damage.data = damage.data or describe_damage(error, f"in a .blob file, {error}")
 
     for batch in scan_batches(store, family, b"", CHUNK_BATCH_ITEMS, CHUNK_BATCH_BYTES, record):
         yield from batch or ()
@@ -157,7 +149,7 @@ def _check_extent(files: BlobFiles, extent: FileExtent) -> Iterator[None]:
         try:
             crc = google_crc32c.extend(crc, files.read(name, offset, min(STEP_BYTES, end - offset)))
         except OSError as error:
-            raise EngineError(f"cannot read the blob file {name}{SUFFIX}: {error.strerror}") from error
+            raise classify_failure(error, f"cannot read the blob file {name}{SUFFIX}: {error.strerror}") from error
         yield
     if crc != extent.crc32c:
         raise EngineError(f"checksum mismatch in the blob file {name}{SUFFIX} at offset {extent.offset}")
@@ -166,10 +158,10 @@ def _check_extent(files: BlobFiles, extent: FileExtent) -> Iterator[None]:
 def _check_structure(databases: Databases, damage: Damage) -> Iterator[None]:
     for engine in databases.engines.values():
         scan = engine.start_verification(max(engine.last_tid, engine.packed_tid), references=False)
-        while scan.step() and not scan.corruption:
+        while scan.step() and not scan.failures:
             yield
-        if scan.corruption:
-            damage.data = describe_damage(scan.corruption)
+        if scan.failures:
+            damage.data = describe_damage(scan.failures[0])
             return
 
 
@@ -183,6 +175,8 @@ def check_segments(
         except WalError as error:
             damage.log, damage.segment = str(error), segment.sequence
         except OSError as error:
-            damage.log = describe_damage(f"cannot read the log segment {segment.path.name}: {error.strerror}")
+            damage.log = describe_damage(
+                error, f"cannot read the log segment {segment.path.name}: {error.strerror}"
+            )
             damage.segment = segment.sequence
         yield

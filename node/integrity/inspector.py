@@ -3,20 +3,30 @@
 from __future__ import annotations
 
 import asyncio
+import logging
+from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
 from raftstorage.node.datadir.disk_space import DiskWatcher
 from raftstorage.node.datadir.identity import NodeIdentity
-from raftstorage.node.engine.types import EngineError
+from raftstorage.node.diagnostics.problems import CORRUPTION_PAGE, format_problem
+from raftstorage.node.engine.types import EngineError, is_inaccessible
+from raftstorage.node.integrity.access import AccessMonitor
 from raftstorage.node.integrity.checks import Checker, CheckFailed, CheckRequest, Damage, describe_damage
 from raftstorage.node.integrity.marker import CorruptionMarker
 from raftstorage.node.replica.driver import Driver
 from raftstorage.node.replica.snapshots import SnapshotInstaller, copy_after_flush
 from raftstorage.node.snapshots.install import InstallError, current_database
 from raftstorage.node.snapshots.sender import SnapshotStore
+from raftstorage.node.snapshots.types import SnapshotError
 from raftstorage.node.wal import Wal
+
+log = logging.getLogger(__name__)
+
+#: The longest pause before a snapshot's check is repeated. The pauses double, starting from one second.
+MAX_CHECK_PAUSE_SECONDS = 50
 
 
 class Inspector:
@@ -24,6 +34,7 @@ class Inspector:
 
     Attributes:
         lock: Held during a check of the node itself. Whoever deletes the database's blob files must hold it too.
+        access: Tracks the files that a read or a check could not open.
     """
 
     def __init__(
@@ -46,11 +57,49 @@ class Inspector:
         self._checker = checker
         self._identity = identity
         self.lock = asyncio.Lock()
+        self.access = AccessMonitor(installer.directory, wal, snapshots.files, snapshots.worker)
+        self._snapshot_lock = asyncio.Lock()  # each check reads a whole database, in a process of its own
+        self._snapshot_failures: dict[Path, str] = {}
+        driver.databases.shared.on_failed_read = self.report_failure
 
-    async def check_snapshot(self, directory: Path, index: int, *, is_thorough: bool = False) -> str:
-        """Return what is corrupt in a closed snapshot, or "" if it is intact. Raises CheckFailed."""
-        async with self._snapshots.temporary_path() as scratch:
-            return (await self._checker(CheckRequest(directory, index, scratch, is_thorough))).finding
+    def report_failure(self, error: EngineError) -> None:
+        """Record a failure of this node's files that has not stopped the node."""
+        if error.is_corrupt:
+            self._marker.report(error)
+        elif is_inaccessible(error):
+            self.access.report(error)
+
+    def list_problems(self) -> list[str]:
+        """Return what keeps the node from reading its files or from checking a snapshot, with advice."""
+        advice = f"remove that cause, such as a lack of memory. The node repeats the check ({CORRUPTION_PAGE})"
+        causes = self._snapshot_failures.values()
+        problems = [format_problem(f"it cannot check a snapshot ({cause})", advice) for cause in causes]
+        return list(filter(None, [self.access.problem(), *problems]))
+
+    async def check_snapshot(
+        self, directory: Path, index: int, is_obsolete: Callable[[], bool], *, is_thorough: bool = False
+    ) -> EngineError | None:
+        """Return what is corrupt in a closed snapshot, or None if it is intact.
+
+        A check without a result is repeated until `is_obsolete()`. Then this raises SnapshotError.
+        """
+        pause_seconds = 1
+        try:
+            while True:
+                try:
+                    async with self._snapshot_lock, self._snapshots.temporary_path() as scratch:
+                        damage = await self._checker(CheckRequest(directory, index, scratch, is_thorough))
+                    return damage.as_error()
+                except CheckFailed as error:
+                    log.warning("cannot check a snapshot: %s", error)
+                    self._snapshot_failures[directory] = str(error)
+                for _ in range(pause_seconds):
+                    if is_obsolete():
+                        raise SnapshotError(f"cannot check the snapshot: {self._snapshot_failures[directory]}")
+                    await asyncio.sleep(1)
+                pause_seconds = min(2 * pause_seconds, MAX_CHECK_PAUSE_SECONDS)
+        finally:
+            self._snapshot_failures.pop(directory, None)
 
     async def check_node(self) -> str:
         """Return what is corrupt on this node, or "" if it is intact. Raises CheckFailed.
@@ -61,7 +110,11 @@ class Inspector:
         async with self.lock:
             with marker.hold_compactions():
                 store, version, was_marked = shared.store, marker.version, marker.is_set
-                damage = await self._find_damage(is_thorough=was_marked)
+                try:
+                    damage = await self._find_damage(is_thorough=was_marked)
+                except CheckFailed:
+                    self.access.report()
+                    raise
                 if store is not shared.store:
                     raise CheckFailed("the database was replaced during the check")
                 if was_marked:
@@ -102,14 +155,11 @@ class Inspector:
             finding = describe_damage(error)
             return Damage(tables=finding, metadata=finding)  # nothing has shown that the tables are intact
         async with snapshots.temporary_path() as copy, snapshots.temporary_path() as scratch:
-            failure, index = "", 0
             try:
                 index = await copy_after_flush(self._driver, partial(self._copy_store, copy))
             except (EngineError, OSError) as error:
-                failure = describe_damage(error)
+                return Damage(tables=describe_damage(error))
             original, segments = directory / installed.name, self._wal.list_segments()
-            if failure:
-                return Damage(tables=failure)
             damage = await self._checker(
                 CheckRequest(copy, index, scratch, is_thorough, original, segments, self._identity)
             )

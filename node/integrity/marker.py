@@ -10,7 +10,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from raftstorage.node.datadir.integrity_record import PREVIOUS_DATABASE, IntegrityRecord, read_record, write_record
-from raftstorage.node.integrity.checks import Damage, is_table_error
+from raftstorage.node.engine.types import TableCorrupt
+from raftstorage.node.integrity.checks import Damage
 from raftstorage.node.replica.driver import Driver
 from raftstorage.node.snapshots.files import SnapshotFiles, Worker
 from raftstorage.node.snapshots.install import remove_database
@@ -23,8 +24,8 @@ MAX_FINDING_CHARS = 400
 REPAIR_PERIOD_SECONDS = 30 * 86400
 #: A hold on compactions lapses after this many written bytes, which would have caused a flush anyway.
 MAX_HELD_BYTES = 128 << 20
-#: How long a node that must exit waits for its failing disk to store the finding.
-EXIT_TIMEOUT_SECONDS = 1.0
+#: How long a node that must exit waits for its failing disk to store the finding. Its restart depends on that.
+EXIT_TIMEOUT_SECONDS = 5.0
 
 
 class CorruptionMarker:
@@ -48,13 +49,13 @@ class CorruptionMarker:
         self._record = read_record(directory, files)
         self._saved: IntegrityRecord | None = self._record  # None while the content of the file is unknown
         self._write_lock = threading.Lock()
+        self._is_marked_by_exit = False
         self._hold_limits: list[int] = []
         self.damage = Damage()
         self.version = 0
         self.checked_version = 0
         self._table_error_version = 0  # the version of the latest report about RocksDB's tables
         self.changed = asyncio.Event()
-        driver.databases.shared.on_corruption = self.report
         driver.on_installed.append(self._on_installed)
         driver.on_tick.append(lambda now: self._update_compactions())
         self._update_compactions()
@@ -91,7 +92,7 @@ class CorruptionMarker:
     def report(self, finding: object) -> None:
         """Mark the node because of one detection, which a check has yet to confirm."""
         self.version += 1
-        if is_table_error(str(finding)):
+        if isinstance(finding, TableCorrupt):
             self._table_error_version = self.version
             self._update_compactions()
         if not self.is_database_suspect:
@@ -131,17 +132,25 @@ class CorruptionMarker:
         with suppress(OSError):  # the disk is full or failing, and `is_saved` stays false
             await self.save()
 
-    def save_before_exit(self, error: BaseException) -> None:
-        """Try to record the corruption that stops the node. Any thread may call this."""
+    def save_before_exit(self, error: BaseException) -> bool:
+        """Try to record the corruption that stops the node, and return whether that has saved a new mark.
+
+        Any thread may call this. If several threads meet the same damage, the mark is new for all of them.
+        """
+        is_written = threading.Event()
 
         def write() -> None:
             with suppress(OSError):
                 self._write()
+                is_written.set()
 
+        if not self.is_set:
+            self._is_marked_by_exit = True
         self._record = self._record._replace(finding=self.finding or _shorten(str(error)))
         with suppress(RuntimeError):  # no thread can be started
             (writer := threading.Thread(target=write, daemon=True)).start()
             writer.join(EXIT_TIMEOUT_SECONDS)
+        return self._is_marked_by_exit and is_written.is_set()
 
     @contextmanager
     def hold_compactions(self) -> Iterator[None]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import enum
 import logging
+from collections import defaultdict
 from contextlib import suppress
 from dataclasses import replace
 from functools import partial
@@ -29,9 +30,9 @@ MAX_REPAIRS = 3
 #: How often a marked node reconsiders its situation.
 POLL_SECONDS = 0.25
 #: The first and the longest pause between attempts: at a check without a result or at a repair, at a repair that
-#: lacks space, which costs no transfer, and at a check of damage that is already confirmed.
+#: lacks space, which asks no peer, and at a check of damage that is already confirmed.
 RETRY_SECONDS = 1.0, 3600.0
-MAX_SPACE_RETRY_SECONDS = 60.0
+MAX_SPACE_RETRY_SECONDS = 50.0
 RECHECK_SECONDS = 60.0, 6 * 3600.0
 
 
@@ -107,7 +108,8 @@ class IntegrityMonitor:
         self._store_number += 1
 
     def _reset(self) -> None:
-        self._checks, self._repairs = Backoff(*RETRY_SECONDS), Backoff(*RETRY_SECONDS)
+        self._checks = Backoff(*RETRY_SECONDS)
+        self._repairs: dict[int, Backoff] = defaultdict(partial(Backoff, *RETRY_SECONDS))  # by peer
         self._rechecks = Backoff(*RECHECK_SECONDS)
         self._check_failure = ""
         self._repair_state = Situation.REPAIRING, ""
@@ -212,9 +214,11 @@ class IntegrityMonitor:
 
     async def _repair_if_due(self) -> None:
         sources = self._list_sources()
-        if not self._marker.is_database_corrupt or self._find_obstacle() or not self._repairs.is_due(sources):
+        if not self._marker.is_database_corrupt or self._find_obstacle():
             return
         for peer in sorted(sources, key=lambda node: (node == self._driver.leader, node)):  # spare the leader
+            if not self._repairs[peer].is_due(sources):
+                continue
             try:
                 await self._repair_from(peer)
                 return
@@ -222,8 +226,8 @@ class IntegrityMonitor:
                 log.warning("cannot repair the database from node %d: %s", peer, error)
                 situations = {SnapshotTooLarge: Situation.NO_SPACE, SnapshotCorrupt: Situation.NO_INTACT_PEER}
                 self._repair_state = situations.get(type(error), Situation.FAILED), f"from node {peer}: {error}"
-        lacks_space = self._repair_state[0] is Situation.NO_SPACE
-        self._repairs.record_attempt(sources, MAX_SPACE_RETRY_SECONDS if lacks_space else 0.0)
+            lacks_space = self._repair_state[0] is Situation.NO_SPACE
+            self._repairs[peer].record_attempt(sources, MAX_SPACE_RETRY_SECONDS if lacks_space else 0.0)
 
     async def _repair_from(self, peer: int) -> None:
         marker = self._marker

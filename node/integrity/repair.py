@@ -14,7 +14,7 @@ from functools import partial
 from raftstorage.node.datadir.disk_space import DiskWatcher, SpaceLevel
 from raftstorage.node.engine.databases import Databases
 from raftstorage.node.engine.store.kv import KeyValueStore, close_discarded_store
-from raftstorage.node.engine.types import EngineError
+from raftstorage.node.engine.types import EngineError, is_disk_full
 from raftstorage.node.integrity.snapshot_guard import IncomingGuard
 from raftstorage.node.raft.types import Role
 from raftstorage.node.replica.driver import Driver, LeadershipLost
@@ -69,6 +69,7 @@ class Repairer:
         stays active.
         """
         self.needed_index = min_index = max(min_index, self._wal.base[0])
+        fetched, has_filled_disk = None, False
         try:
             active = await self._worker.run(partial(current_database, self._installer.directory, self._files))
             spare = self._choose_spare_name(active)
@@ -76,20 +77,32 @@ class Repairer:
                 min_index, reserve_bytes=self._disk.gauge.reserve, spare_name=spare.name, waits_once=True
             )
             fetched = await self._guard.fetch_intact(
-                peer, wanted, is_thorough=True, is_in_way=lambda: self._installer.is_snapshot_needed
+                peer,
+                wanted,
+                is_thorough=True,
+                is_in_way=lambda: self._installer.is_snapshot_needed,
+                is_obsolete=lambda: self._installer.is_snapshot_needed or self._is_disk_low(),
             )
             target = InstalledDatabase(fetched.path.name, fetched.index, fetched.term)
             await self._install(fetched, spare if target.name == spare.name else target, on_switched)
         except TimeoutError as error:
             raise SnapshotError("this node has not caught up with the snapshot") from error
-        except (EngineError, WalError, OSError, LeadershipLost) as error:
+        except (SnapshotTooLarge, EngineError, WalError, OSError, LeadershipLost) as error:
+            if isinstance(error, SnapshotTooLarge) or is_disk_full(error):
+                has_filled_disk = fetched is not None
+                raise SnapshotTooLarge(str(error)) from error
             raise SnapshotError(str(error)) from error
         finally:
             self.needed_index = None
             try:
                 await self._worker.run(partial(remove_stale_databases, self._installer.directory, self._files))
+                if has_filled_disk:
+                    await self._installer.fetcher.record_shortage()
             except (OSError, SnapshotError) as error:
                 log.warning("cannot remove the unused database, so the next start will: %s", error)
+
+    def _is_disk_low(self) -> bool:
+        return self._disk.level is not SpaceLevel.AMPLE
 
     def _choose_spare_name(self, active: InstalledDatabase) -> InstalledDatabase:
         """Return the name for a snapshot that would have the active database's name, as on an idle cluster.
@@ -133,7 +146,7 @@ class Repairer:
             await asyncio.sleep(WRITE_STALL_POLL_SECONDS if store.is_write_stalled else 0)
             if copy.applied_index < self._wal.base[0]:
                 raise SnapshotError("the cluster writes faster than this node can replay its log")
-            if self._disk.level is not SpaceLevel.AMPLE:
+            if self._is_disk_low():
                 raise SnapshotTooLarge("the disk has become too full for a second copy")
             if not store.is_write_stalled:
                 copy.apply(self._wal.entries(copy.applied_index + 1, driver.applied_index + 1, REPLAY_BYTES))

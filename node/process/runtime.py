@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import asyncio
 import ctypes
-import errno
 import logging
 import os
 import resource
@@ -18,8 +17,15 @@ import threading
 from collections.abc import Callable, Coroutine
 from typing import Any, NoReturn, TypeVar
 
+from raftstorage.node.datadir.disk_space import DiskFull
 from raftstorage.node.datadir.identity import DirectoryError
-from raftstorage.node.engine.types import EngineError, EngineWriteError
+from raftstorage.node.diagnostics.problems import ACCESS_ADVICE, CORRUPTION_PAGE, format_problem
+from raftstorage.node.engine.types import (
+    EngineError,
+    UnsupportedFormat,
+    is_disk_full,
+    is_inaccessible,
+)
 from raftstorage.node.process.logging import flush_log
 from raftstorage.node.process.output import FLUSH_TIMEOUT_SECONDS
 from raftstorage.node.wal import WalCorrupt
@@ -50,6 +56,13 @@ T = TypeVar("T")
 TRIM_INTERVAL_SECONDS = 5.0
 
 
+class RestartNeeded(EngineError):
+    """Corrupt data has stopped a node that has just saved a new mark.
+
+    A marked node starts without packs and compactions, so it can run, check its disk and repair itself.
+    """
+
+
 def start_background_task(
     work: Coroutine[Any, Any, None], fatal: Callable[[BaseException], object]
 ) -> asyncio.Task[None]:
@@ -73,22 +86,41 @@ def abort_process(error: BaseException) -> NoReturn:
     may be full.
     """
     # These errors need action by the operator, and a traceback would not help.
-    plain = isinstance(error, DirectoryError) or os.strerror(errno.ENOSPC) in str(error)
+    plain = isinstance(error, DirectoryError | DiskFull) or is_disk_full(error)
+    status = choose_exit_status(error)
 
     def report() -> None:
         log.critical("fatal: %s", error, exc_info=None if plain else error)
+        if advice := advise_on_exit(error, status):  # the last line must not be a traceback's
+            log.critical("%s", format_problem(f"exiting with code {status}: {error}", advice))
         flush_log()
 
     writer = threading.Thread(target=report, daemon=True)
     writer.start()
     writer.join(FLUSH_TIMEOUT_SECONDS)
-    if isinstance(error, DirectoryError):
-        os._exit(EXIT_DIRECTORY)
-    os._exit(EXIT_CORRUPT if is_corruption(error) else EXIT_FATAL)
+    os._exit(status)
 
 
 def is_corruption(error: BaseException) -> bool:
-    return isinstance(error, WalCorrupt | EngineError) and not isinstance(error, EngineWriteError)
+    return isinstance(error, WalCorrupt) or (isinstance(error, EngineError) and error.is_corrupt)
+
+
+def choose_exit_status(error: BaseException) -> int:
+    """Return the exit status for a fatal error. systemd restarts the node only after EXIT_FATAL."""
+    if isinstance(error, DirectoryError):
+        return EXIT_DIRECTORY
+    if isinstance(error, RestartNeeded):
+        return EXIT_FATAL
+    return EXIT_CORRUPT if is_corruption(error) or isinstance(error, UnsupportedFormat) else EXIT_FATAL
+
+
+def advise_on_exit(error: BaseException, status: int) -> str:
+    """Return the advice for a storage failure that ends the process with `status`, or ""."""
+    if isinstance(error, RestartNeeded):
+        return f"start the node again, so that it checks its disk and repairs itself ({CORRUPTION_PAGE})"
+    if status == EXIT_CORRUPT:
+        return f"see {CORRUPTION_PAGE}"
+    return ACCESS_ADVICE if status == EXIT_FATAL and is_inaccessible(error) else ""
 
 
 def connection_limit() -> int:

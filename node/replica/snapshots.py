@@ -20,7 +20,7 @@ from raftstorage.node.diagnostics.problems import CORRUPTION_PAGE, format_proble
 from raftstorage.node.engine.databases import Databases
 from raftstorage.node.engine.store.kv import KeyValueStore, close_discarded_store
 from raftstorage.node.engine.store.rocksdb import RocksStore
-from raftstorage.node.engine.types import Checkpoint, EngineError, EngineWriteError
+from raftstorage.node.engine.types import Checkpoint, EngineError, is_disk_full
 from raftstorage.node.process.stalls import timed_work
 from raftstorage.node.raft.membership import Membership
 from raftstorage.node.raft.types import FetchSnapshot, SnapshotBase
@@ -42,8 +42,8 @@ log = logging.getLogger(__name__)
 Done = TypeVar("Done")
 
 #: Initial and maximum delay before fetching again from the same leader after a failure. The delay doubles each
-#: time.
-BACKOFF_SECONDS = 1.0, 60.0
+#: time. A node whose volume was enlarged must continue within a minute.
+BACKOFF_SECONDS = 1.0, 50.0
 FREE_SPACE_ADVICE = "free up space on its disk"
 SEE_LOGS_ADVICE = "see the logs of both nodes"
 CORRUPTION_ADVICE = f"start or reconnect an intact node, and do not replace this node ({CORRUPTION_PAGE})"
@@ -119,7 +119,8 @@ class SnapshotInstaller:
     async def fetch(self, node_id: int, wanted: Requirements) -> FetchedSnapshot:
         """Fetch a peer's snapshot without checking its data. Raises like `SnapshotFetcher.fetch`."""
         member = self._driver.membership.member(node_id)
-        return await self.fetcher.fetch(self._source(node_id, "" if member is None else member.address), wanted)
+        source = self._source(node_id, "" if member is None else member.address)
+        return await self.fetcher.fetch(source, wanted, node_id)
 
     async def discard(self, fetched: FetchedSnapshot) -> None:
         await self._in_worker(remove_database, fetched.path, self.fetcher.files)
@@ -167,7 +168,7 @@ class SnapshotInstaller:
         problem = await self._install(fetched)
         if problem is not None:
             self._observer.snapshot_failed("install")
-            full = isinstance(problem, EngineWriteError)
+            full = is_disk_full(problem)
             self._record_failure(node_id, problem, FREE_SPACE_ADVICE if full else SEE_LOGS_ADVICE)
         else:
             self._failed_from, self._backoff, self._problem = 0, 0.0, ""

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import errno
 import logging
 import random
 from collections.abc import AsyncGenerator
@@ -13,6 +12,7 @@ from functools import partial
 from pathlib import Path
 from typing import NamedTuple
 
+from raftstorage.node.engine.types import is_disk_full
 from raftstorage.node.snapshots.files import SYSTEM_FILES, SnapshotFiles, ThreadWorker, Worker
 from raftstorage.node.snapshots.install import current_database, database_name
 from raftstorage.node.snapshots.rate_limit import RateLimiter
@@ -35,6 +35,9 @@ from raftstorage.proto import raft_pb2 as pb
 log = logging.getLogger(__name__)
 
 MIB = 1 << 20
+#: A peer is not asked again within this time unless its latest snapshot would fit. Each request can make the peer
+#: check a new snapshot, which reads its whole database.
+KNOWN_SIZE_SECONDS = 3600.0
 
 _Stream = AsyncGenerator[pb.SnapshotChunk, None]
 
@@ -121,6 +124,9 @@ class SnapshotFetcher:
         self.received = 0  # Total bytes received by this fetcher.
         self._incoming: StagingArea | None = None
         self._wanted = Requirements()
+        self._peer = 0
+        #: By peer, the bytes that its latest snapshot needed, and the loop time at which that size expires.
+        self._known_sizes: dict[int, tuple[int, float]] = {}
         self._name = ""  # The directory that the snapshot of the accepted manifest will have.
         self._max_done_bytes = 0  # The highest number of bytes of this snapshot staged so far.
         self._has_advanced = False  # Whether the current stream has exceeded that number.
@@ -141,15 +147,26 @@ class SnapshotFetcher:
         """Remove a partly fetched snapshot. No fetch may be running. Raises OSError on failure."""
         await self._open_staging_area().discard()
 
+    async def record_shortage(self) -> None:
+        """Require clearly more space than there is now, because the disk has filled up after the latest fetch.
+
+        Call this after removing the fetched snapshot. Raises OSError on failure.
+        """
+        known_bytes, _ = self._known_sizes[self._peer]
+        self._record_size(max(known_bytes, await self._measure_space() + self._options.reserve_bytes))
+
     def _open_staging_area(self) -> StagingArea:
         return StagingArea(
             self._directory / "incoming", self.files, self.worker, self._limiter, self._options.sync_bytes
         )
 
-    async def fetch(self, source: SnapshotSource, wanted: Requirements | None = None) -> FetchedSnapshot:
+    async def fetch(
+        self, source: SnapshotSource, wanted: Requirements | None = None, peer: int = 0
+    ) -> FetchedSnapshot:
         """Fetch the source's snapshot into a new database directory, resuming an earlier fetch if possible.
 
-        The call may be cancelled. After a failure, the next fetch reuses the data in `incoming/`.
+        The call may be cancelled. After a failure, the next fetch reuses the data in `incoming/`. `peer` is the
+        source's node id.
 
         Raises:
             SnapshotRefused: The snapshot is invalid or already installed. Nothing was changed.
@@ -162,10 +179,13 @@ class SnapshotFetcher:
         if self._incoming is not None:
             raise RuntimeError("a snapshot fetch is already in progress")
         self._is_manifest_accepted = False
-        self._wanted = wanted or Requirements()
+        self._wanted, self._peer = wanted or Requirements(), peer
         self._incoming = incoming = self._open_staging_area()
         try:
             begin = asyncio.get_running_loop().time()
+            known_bytes, expires_at = self._known_sizes.get(peer, (0, begin))
+            if begin < expires_at:
+                await self._check_space(known_bytes)
             await incoming.load()
             await self._fetch(source, incoming)
             fetched = await self._finish(incoming)
@@ -173,7 +193,7 @@ class SnapshotFetcher:
             return fetched
         except OSError as error:
             self._observer.snapshot_failed("fetch")
-            if error.errno in (errno.ENOSPC, errno.EDQUOT):
+            if is_disk_full(error):
                 raise SnapshotTooLarge(f"not enough disk space for the snapshot: {error}") from error
             raise
         except SnapshotError:
@@ -228,7 +248,7 @@ class SnapshotFetcher:
             raise BadChunk("the stream does not begin with a manifest")
         manifest = chunk.manifest
         check_manifest(manifest)
-        await self._check_local_state(manifest, incoming)
+        await self._check_local_state(manifest)
         previous = incoming.manifest
         if previous is None or previous.snapshot_id != manifest.snapshot_id:
             await incoming.begin(manifest)
@@ -255,7 +275,7 @@ class SnapshotFetcher:
             await _next_chunk(stream, self._options.stall_seconds)
         return True
 
-    async def _check_local_state(self, manifest: pb.SnapshotManifest, incoming: StagingArea) -> None:
+    async def _check_local_state(self, manifest: pb.SnapshotManifest) -> None:
         """Raise SnapshotError if the snapshot is of no use to this node, or does not fit on its disk."""
         wanted = self._wanted
         if manifest.snapshot_id == wanted.rejected_id:
@@ -267,8 +287,18 @@ class SnapshotFetcher:
         self._name = (wanted.spare_name or name) if name == installed.name else name
         if self._name == installed.name:
             raise SnapshotRefused(f"the snapshot at index {manifest.index} is already installed")
-        available = await incoming.available_bytes() - self._options.reserve_bytes - wanted.reserve_bytes
-        total = total_bytes(manifest)
+        self._record_size(total_bytes(manifest))
+        await self._check_space(total_bytes(manifest))
+
+    def _record_size(self, total: int) -> None:
+        self._known_sizes[self._peer] = total, asyncio.get_running_loop().time() + KNOWN_SIZE_SECONDS
+
+    async def _measure_space(self) -> int:
+        reserve = self._options.reserve_bytes + self._wanted.reserve_bytes
+        return await self._open_staging_area().available_bytes() - reserve
+
+    async def _check_space(self, total: int) -> None:
+        available = await self._measure_space()
         if total > available:
             raise SnapshotTooLarge(
                 f"not enough disk space for the snapshot: it needs {total} bytes, but only "

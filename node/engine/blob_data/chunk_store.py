@@ -27,7 +27,7 @@ from raftstorage.node.engine.schema import (
 )
 from raftstorage.node.engine.state import EngineState
 from raftstorage.node.engine.store.kv import Change, DeleteRange
-from raftstorage.node.engine.types import EngineError
+from raftstorage.node.engine.types import EngineError, classify_failure
 from raftstorage.proto import BLOB_CHUNK_BYTES, BLOB_FILES_LEVEL, LINKED_BLOBS_LEVEL
 
 #: Smaller chunks are copied into the store, because they do not justify retaining a whole log segment.
@@ -129,7 +129,7 @@ class ChunkStore:
         try:
             last = self._state.store.blob_files.read(name, size - 1, 2)
         except OSError as error:
-            raise EngineError(f"cannot read blob file: {error}") from error
+            raise classify_failure(error, f"cannot read blob file: {error}") from error
         if len(last) != 1:
             raise EngineError(f"blob file {name} does not have the expected size of {size} bytes")
         self.new_files.append(name)
@@ -158,7 +158,7 @@ class ChunkStore:
         try:
             data = self._state.store.blob_files.read(name, offset, min(length, file.length - offset))
         except OSError as error:
-            raise EngineError(f"cannot read blob file: {error}") from error
+            raise classify_failure(error, f"cannot read blob file: {error}") from error
         if len(data) != min(length, file.length - offset):
             raise EngineError(f"blob file {name} is corrupt: it is shorter than the expected {file.length} bytes")
         return data

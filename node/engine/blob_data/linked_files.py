@@ -19,7 +19,7 @@ from raftstorage.node.engine.state import SharedState
 from raftstorage.node.engine.store.blob_files import BlobFiles, LogSegment, LogSegments
 from raftstorage.node.engine.store.bounded_scan import BoundedScan
 from raftstorage.node.engine.store.kv import NAMED_FAMILIES, Change, KeyValueStore
-from raftstorage.node.engine.types import EngineError
+from raftstorage.node.engine.types import EngineError, classify_failure
 
 #: If blobs use less than this fraction of a linked file, their chunks are copied out and the file is deleted.
 MIN_USED_FRACTION = 1 / 2
@@ -198,7 +198,7 @@ def read_extent(files: BlobFiles, key: bytes, sealed: bytes) -> bytes:
     try:
         data = files.read(extent.file.hex(), extent.offset, extent.length)
     except OSError as error:
-        raise EngineError(f"cannot read blob chunk {key.hex()}: {error}") from error
+        raise classify_failure(error, f"cannot read blob chunk {key.hex()}: {error}") from error
     if len(data) != extent.length or int(google_crc32c.value(data)) != extent.crc32c:
         raise EngineError(f"checksum mismatch for blob chunk {key.hex()}: file {extent.file.hex()} is corrupt")
     return data

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import rocksdict
+from raftstorage.node.engine.store.errors import is_skip_limit, translate_error
 from raftstorage.node.engine.store.kv import SkipLimitExceeded
-from raftstorage.node.engine.types import EngineError
 
 #: A suffix that sorts after the remainder of any real key.
 MAX_KEY_SUFFIX = b"\xff" * 64
@@ -143,6 +143,6 @@ def check_iterator(iterator: rocksdict.RdictIter) -> None:
     try:
         iterator.status()
     except Exception as error:  # rocksdict raises plain Exception instances.
-        if "Too many internal keys skipped" in str(error):
+        if is_skip_limit(error):
             raise SkipLimitExceeded from None
-        raise EngineError(f"cannot read the database: {error}") from error
+        raise translate_error("read the database", error) from error

@@ -118,15 +118,15 @@ class CorruptibleNode(SimNode):
         except (EngineError, WalCorrupt) as error:
             self._exit_if_corrupt(error)
             raise
-        self.state.shared.on_corruption = self._report_finding
+        self.state.shared.on_failed_read = self._report_finding
         self.driver.on_installed.append(self._on_switched)
         self._poll()
 
-    def _report_finding(self, finding: object) -> None:
+    def _report_finding(self, finding: EngineError) -> None:
         self.world.counts["corrupt reads"] += 1
         with self.world.record_violation():
             self._oracle.on_detection(finding)
-        self.parts.marker.report(finding)
+        self.parts.inspector.report_failure(finding)
 
     def _create_source(self, source: int, address: str) -> SimSource:
         self._oracle.on_fetch()

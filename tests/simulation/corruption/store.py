@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 
 from raftstorage.node.engine.schema import read_file_extent
 from raftstorage.node.engine.store.kv import Change, Item
-from raftstorage.node.engine.types import EngineError
+from raftstorage.node.engine.types import TableCorrupt
 
 from tests.simulation.store import SimStore
 
@@ -89,7 +89,7 @@ class CorruptibleStore(SimStore):
     def _read(self, family: str, key: bytes, value: bytes) -> Item:
         kind = self._damage.get((family, key))
         if kind == BLOCK:
-            raise EngineError(f"cannot read the database: {BLOCK_ERROR}")
+            raise TableCorrupt(f"cannot read the database: {BLOCK_ERROR}")
         if kind == VALUE:
             middle = len(value) // 2
             value = value[:middle] + bytes([value[middle] ^ 1]) + value[middle + 1 :]
@@ -120,7 +120,7 @@ class CorruptibleStore(SimStore):
 
     def write(self, changes: Sequence[Change]) -> None:
         if self.has_failed_compaction:
-            raise EngineError(f"cannot write the database: {BLOCK_ERROR}")
+            raise TableCorrupt(f"cannot write the database: {BLOCK_ERROR}")
         for family, key, _ in changes if self._damage else ():
             self._damage.pop((family, key), None)
         super().write(changes)

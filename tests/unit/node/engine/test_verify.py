@@ -311,11 +311,10 @@ def test_pack_or_store_replacement_interrupts_a_scan(engine: StoreEngine, tmp_pa
         verification.step()
 
 
-@pytest.mark.parametrize(("reason", "is_damage"), [("checksum mismatch", True), ("Too many open files", False)])
-def test_a_failed_read_is_raised_unless_the_node_can_be_marked(reason: str, is_damage: bool) -> None:
-    engine, error = MemoryEngine(), EngineError(reason)
-    with pytest.raises(EngineError, match=reason):
+def test_a_failed_read_is_raised_unless_the_node_can_record_it() -> None:
+    engine, error = MemoryEngine(), EngineError("checksum mismatch")
+    with pytest.raises(EngineError, match="checksum mismatch"):
         engine.report_failed_read(error)
-    engine.state.shared.on_corruption = mark = Mock()
+    engine.state.shared.on_failed_read = mark = Mock()
     engine.report_failed_read(error)
-    assert mark.called == is_damage
+    mark.assert_called_once_with(error)

@@ -55,11 +55,11 @@ def key(number: int) -> bytes:
     return p64(number * number * 1000) + p64(number)
 
 
-def read_all(lost: set[int], items: int) -> tuple[list[bytes], int, list[str]]:
+def read_all(lost: set[int], items: int) -> tuple[list[bytes], int, list[EngineError]]:
     store = BlockStore()
     store.write([("records", key(number), b"value") for number in range(100)])
     store.bad = tuple((key(number), key(number)) for number in lost)
-    problems: list[str] = []
+    problems: list[EngineError] = []
     found: list[bytes] = []
     gaps = 0
     for batch in scan_batches(store, "records", b"", items, 1 << 20, problems.append):
@@ -94,12 +94,12 @@ def test_corruption_up_to_the_last_key_is_reported() -> None:
     store = BlockStore()
     store.write([("records", p64(1) + p64(1), b"value"), ("records", p64(2) + p64(2), b"value")])
     store.bad = ((p64(2) + p64(2), b"\xff" * 16),)
-    problems: list[str] = []
+    problems: list[EngineError] = []
     found = [
         pair for batch in scan_batches(store, "records", b"", 9, 1 << 20, problems.append) for pair in batch or ()
     ]
     assert found == [(p64(1) + p64(1), b"value")]
-    assert problems == [
+    assert list(map(str, problems)) == [
         f"records cannot be read after object {p64(1).hex()} of transaction {p64(1).hex()}: a bad block"
     ]
 

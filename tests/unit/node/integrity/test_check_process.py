@@ -8,6 +8,7 @@ import sys
 import pytest
 from raftstorage.node.engine.databases import Databases
 from raftstorage.node.engine.schema import seal
+from raftstorage.node.engine.store.errors import translate_error
 from raftstorage.node.engine.store.rocksdb import RocksStore
 from raftstorage.node.engine.types import EngineError
 from raftstorage.node.integrity.check_process import check_files, run_check
@@ -85,7 +86,9 @@ def test_the_child_process_reports_damage_and_a_failed_child_proves_nothing(copy
 @pytest.mark.parametrize("reason", ["Too many open files", "No space left on device", "Cannot allocate memory"])
 def test_exhausted_resources_are_no_damage(copy, monkeypatch, reason):
     def mock_scan(*arguments):
-        raise EngineError(f"IO error: While open a file for random read: 000009.sst: {reason}")
+        raise translate_error(
+            "read", Exception(f"IO error: While open a file for random read: 000009.sst: {reason}")
+        )
 
     monkeypatch.setattr(RocksStore, "scan", mock_scan)
     with pytest.raises(CheckFailed, match=reason):

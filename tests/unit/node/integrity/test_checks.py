@@ -13,10 +13,10 @@ import pytest
 from raftstorage.node.datadir.identity import NodeDirectory, NodeIdentity
 from raftstorage.node.engine.databases import Databases
 from raftstorage.node.engine.schema import FileExtent, seal
+from raftstorage.node.engine.store.errors import translate_error
 from raftstorage.node.engine.store.rocksdb import RocksStore
-from raftstorage.node.engine.types import EngineError
 from raftstorage.node.integrity.check_process import check_files
-from raftstorage.node.integrity.checks import CheckRequest, Damage, check_databases, is_table_error
+from raftstorage.node.integrity.checks import CheckRequest, Damage, check_databases
 from raftstorage.node.raft.types import Entry, EntryKind
 
 from tests.support.engine_commands import change, feed, in_fragments
@@ -69,19 +69,19 @@ def test_a_database_that_opens_at_an_earlier_entry_is_corrupt():
 def test_an_unreadable_chunk_is_in_a_table_unless_rocksdb_names_a_blob_file(error, is_in_table):
     def scan(family, start, *bounds, **limits):
         if family == "blobs" and start <= bytes(16):
-            raise EngineError(error)
+            raise translate_error("read", Exception(error))
         return iter(())
 
     (store := apply_first_entry(MemoryStore())).scan = scan
     damage = check_store(store)
     assert error in (damage.tables if is_in_table else damage.data)
-    assert bool(damage.tables) == is_table_error(error) == is_in_table
+    assert bool(damage.tables) == is_in_table
 
 
 def test_an_unrecognized_read_error_counts_as_damage_to_the_tables():
     def scan(family, *bounds, **limits):
         if family == "blobs":
-            raise EngineError("Not implemented: unknown compression of a blob")
+            raise translate_error("read", Exception("Not implemented: unknown compression of a blob"))
         return iter(())
 
     (store := apply_first_entry(MemoryStore())).scan = scan

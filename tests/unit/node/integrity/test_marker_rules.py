@@ -6,7 +6,7 @@ from unittest.mock import Mock
 
 import pytest
 from raftstorage.node.datadir.integrity_record import PREVIOUS_DATABASE, read_record
-from raftstorage.node.engine.types import EngineError
+from raftstorage.node.engine.types import EngineError, TableCorrupt
 from raftstorage.node.integrity.checks import CheckFailed
 from raftstorage.node.integrity.marker import MAX_HELD_BYTES, CorruptionMarker
 
@@ -34,7 +34,7 @@ def check(node, result, meanwhile=lambda: None):
         (METADATA, "", "node.json", False, False),
         (DATA, "", "a blob", True, False),
         (DATA, "later", "a blob", True, False),
-        (DATA, TABLE_ERROR, "a blob", True, True),
+        (DATA, TableCorrupt(TABLE_ERROR), "a blob", True, True),
         (TABLES, "", TABLE_ERROR, True, True),
     ],
 )
@@ -57,7 +57,7 @@ def test_a_report_during_the_removal_of_the_kept_database_keeps_the_mark(node):
 
 def test_a_report_about_a_table_pauses_compactions_until_the_next_check(node):
     node.confirm(DATA)
-    node.marker.report(TABLE_ERROR)
+    node.marker.report(TableCorrupt(TABLE_ERROR))
     assert node.are_compactions_paused
     check(node, DATA)
     assert not node.are_compactions_paused

@@ -90,7 +90,7 @@ def test_the_pause_after_a_check_without_a_result_doubles():
     assert times == [0, 1, 3, 7] and "cannot check its disk (no memory)" in node.monitor.problem()
 
 
-@pytest.mark.parametrize(("error", "last"), [(SnapshotError, 127), (SnapshotTooLarge, 123)])
+@pytest.mark.parametrize(("error", "last"), [(SnapshotError, 127), (SnapshotTooLarge, 113)])
 def test_the_pause_after_a_failed_repair_doubles_until_there_is_another_source(error, last):
     node = MonitoredNode(DATA)
     node.intact_peers, times = {2}, node.record_failures(node.repairer.repair, error("mock failure"))

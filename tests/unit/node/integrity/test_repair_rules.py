@@ -28,6 +28,7 @@ class RepairingNode(MockNode):
         self.wal.entries = lambda first, end, max_bytes: [first]
         self.old, self.new = self.shared.store, Mock(is_write_stalled=False)
         self.installer.open = Mock(return_value=self.new)
+        self.installer.fetcher.record_shortage = AsyncMock()
         self.copy = Mock(applied_index=3, durable_index=3, apply=self.apply, flush=self.flush)
         self.copy.shared.store = self.new
 
@@ -106,3 +107,4 @@ def test_a_repair_that_fails_leaves_the_old_database_active(reason, obstruct):
         node.repair()
     assert current_database(NODE, node.disk).name == "db" and not node.marker.repairs
     assert node.shared.store is node.old and not node.old.close.called
+    assert node.installer.fetcher.record_shortage.called == (reason == "too full")

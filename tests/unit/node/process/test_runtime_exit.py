@@ -23,7 +23,7 @@ abort_process({error})
     [
         ("EngineError('a damaged block')", 3),
         ("WalCorrupt(Path('log'), 7, 'a damaged record')", 3),
-        ("EngineWriteError('IO error: No space left on device')", 70),
+        ("EngineWriteError('IO error: No space left on device', 28)", 70),
         ("WalError('an earlier write failed')", 70),
         ("OSError(5, 'Input/output error')", 70),
         ("ValueError('anything else')", 70),

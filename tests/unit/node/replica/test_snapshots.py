@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
@@ -175,7 +176,7 @@ class Source:
     async def _in_writer(self, work: Callable[[], None]) -> None:
         work()
 
-    async def fetch(self, source: int, wanted: object) -> FetchedSnapshot:
+    async def fetch(self, source: int, wanted: object, peer: int) -> FetchedSnapshot:
         self.fetches.append((self.now, source))
         if isinstance(self.outcome, Exception):
             raise self.outcome
@@ -205,7 +206,7 @@ def test_retries_with_the_same_leader_back_off(tmp_path: Path, failure: Exceptio
         source = Source(tmp_path)
         source.outcome = failure
         await source.heartbeats(300)
-        assert [at for at, _ in source.fetches] == [0, 1, 3, 7, 15, 31, 63, 123, 183, 243]
+        assert [at for at, _ in source.fetches] == [0, 1, 3, 7, 15, 31, 63, 113, 163, 213, 263]
         assert source.failures == []
 
     run(work())
@@ -246,7 +247,8 @@ def test_success_resets_the_backoff_and_the_problem(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize(
-    ("failure", "advice"), [(EngineError("bad"), "see the logs"), (EngineWriteError("full"), "free up space")]
+    ("failure", "advice"),
+    [(EngineError("bad"), "see the logs"), (EngineWriteError("full", errno.ENOSPC), "free up space")],
 )
 def test_a_snapshot_that_cannot_be_opened_is_not_refetched_immediately(
     tmp_path: Path, failure: EngineError, advice: str

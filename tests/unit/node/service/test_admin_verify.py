@@ -149,7 +149,7 @@ def corrupt_a_record(engine: MemoryEngine) -> None:
 async def test_the_files_are_checked_unless_the_scan_has_marked_the_node(
     engine: MemoryEngine, damaged: str
 ) -> None:
-    engine.state.shared.on_corruption = mark = Mock()
+    engine.state.shared.on_failed_read = mark = Mock()
     check_files = AsyncMock(return_value=damaged)
     if damaged == "record":
         corrupt_a_record(engine)
@@ -162,7 +162,7 @@ async def test_the_files_are_checked_unless_the_scan_has_marked_the_node(
 async def test_a_finding_in_a_replaced_database_does_not_mark_the_node(
     engine: MemoryEngine, each_step: None
 ) -> None:
-    engine.state.shared.on_corruption = mark = Mock()
+    engine.state.shared.on_failed_read = mark = Mock()
     corrupt_a_record(engine)
     running = Verifier().reports(engine, pb.VerifyRequest())
     while not (await anext(running)).problems:

@@ -49,6 +49,7 @@ def test_different_table_with_the_same_name_and_size_is_read_again(tmp_path: Pat
 
 def test_corrupt_table_is_detected_and_never_served_as_intact(tmp_path: Path) -> None:
     async def work(node: ServingNode) -> None:
+        node.store.guard = guard = MagicMock(is_corrupt=False, check=AsyncMock(return_value=None))
         await node.take()
         table = node.database / "000001.sst"
         before = table.stat()
@@ -58,10 +59,9 @@ def test_corrupt_table_is_detected_and_never_served_as_intact(tmp_path: Path) ->
         # Bit rot does not change the modification time.
         os.utime(table, ns=(before.st_atime_ns, before.st_mtime_ns))
         node.index += 1000  # The next snapshot contains the same table.
-        node.store.guard = guard = MagicMock(is_corrupt=False, check=AsyncMock(return_value=""))
         with pytest.raises(SnapshotCorrupt, match="no longer matches"):
             await node.take()
-        assert "000001.sst is corrupt" in guard.report.call_args.args[0]
+        assert "000001.sst is corrupt" in str(guard.report.call_args.args[0])
         guard.is_corrupt, guard.is_needed.return_value = True, False
         with pytest.raises(SnapshotCorrupt, match="has found corrupt data"):
             await node.take()
