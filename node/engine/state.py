@@ -22,6 +22,7 @@ from raftstorage.node.engine.schema import (
 )
 from raftstorage.node.engine.store.kv import ALL_FAMILIES, Change, KeySpace, KeyValueStore
 from raftstorage.node.engine.store.slots import SlotStore
+from raftstorage.node.engine.time_budget import TimeBudget
 from raftstorage.node.engine.types import DatabaseDropped, EngineError, Pack
 from raftstorage.node.raft.membership import Membership
 from raftstorage.proto import storage_pb2 as pb
@@ -67,6 +68,7 @@ class SharedState:
 
     def __init__(self, store: KeyValueStore) -> None:
         self.store = store
+        self.time_budget = TimeBudget()
         #: Bytes that were deleted outside of packs and may still occupy disk space.
         self.wasted_bytes = 0
         #: The `serial_cache` of each database by number, and an upper bound for their total size.
@@ -163,6 +165,7 @@ class EngineState:
 
     def __init__(self, shared: SharedState, number: int = 0, slot: int | None = None) -> None:
         self.shared = shared
+        self.time_budget = shared.time_budget
         self.number = number
         self.slot = slot
         #: All oids of this database are below this limit.
