@@ -12,6 +12,7 @@ from functools import partial
 from typing import NamedTuple
 
 from raftstorage.node.engine.engine import Engine
+from raftstorage.node.engine.time_budget import Lane, TimeBudget
 from raftstorage.node.pack.scheduler import PackScheduler
 from raftstorage.node.peers.clock import ClockReport
 from raftstorage.node.service import validation
@@ -171,6 +172,15 @@ REQUESTS: Mapping[str, RequestType[Components]] = {
 UNKNOWN: RequestType[Components] = RequestType(
     None, lambda _: validation.invalid("this node does not support the request type")
 )
+
+
+def choose_lanes(budget: TimeBudget) -> Mapping[str | None, Lane]:
+    """Return the lane of each request. Pings and read barriers have none, because they do not read the store."""
+    return {
+        name: budget.writes if kind.no_leader or name == "part" else budget.reads
+        for name, kind in REQUESTS.items()
+        if name not in ("ping", "read_barrier")
+    }
 
 
 def build_handlers(node: Components) -> Mapping[str, Handler]:

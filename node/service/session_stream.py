@@ -20,8 +20,8 @@ log = logging.getLogger(__name__)
 
 Context: TypeAlias = "grpc.aio.ServicerContext[pb.RequestBatch, pb.EventBatch]"
 
-#: A session yields to the event loop after this many consecutive requests, or after this many seconds.
-MAX_REQUESTS_PER_SLICE, SLICE_SECONDS = 64, 0.005
+#: A session yields to the event loop after this many consecutive requests.
+MAX_REQUESTS_PER_SLICE = 64
 #: A long read delays the session's pings, so the node reports at this interval that it is working. The client
 #: would otherwise consider the node late, and repeat the read on another node.
 WORKING_NOTICE_SECONDS = 0.04
@@ -68,13 +68,11 @@ async def read_requests(
     received: list[Batch],
     handshake: Callable[[ClientSession, pb.Request], Awaitable[bool]],
     handle: Callable[[ClientSession, pb.Request], Awaitable[None] | None],
-    work_clock: Callable[[], float],
     metrics: NodeMetrics,
 ) -> None:
     """Pass a session's first request to `handshake`, and the others to `handle`. `received` precedes `batches`."""
     handled = 0
     while (batch := received.pop() if received else await anext(batches, None)) is not None:
-        begin = work_clock()
         if len(batch.requests) > MAX_BATCH:
             session.end(grpc.StatusCode.INVALID_ARGUMENT, f"a batch may contain at most {MAX_BATCH} requests")
             return
@@ -91,10 +89,8 @@ async def read_requests(
                 return
             session.handshake_done = True
             handled += 1
-            long = work_clock() - begin > SLICE_SECONDS
-            if long or handled % MAX_REQUESTS_PER_SLICE == 0 or request.HasField("part"):
+            if handled % MAX_REQUESTS_PER_SLICE == 0 or request.HasField("part"):
                 await asyncio.sleep(0)
-                begin = work_clock()
             if not session.has_capacity():
                 await session.wait_for_capacity()
         batch, request = None, _NO_REQUEST  # an idle session must not keep its last batch in memory

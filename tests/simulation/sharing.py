@@ -45,7 +45,6 @@ from tests.simulation.invariants import InvariantChecker
 from tests.simulation.mutants.sharing import MUTANTS
 from tests.simulation.network import Network
 from tests.simulation.node import PACK_WAIT_SECONDS, SimNode
-from tests.simulation.node_environment import JitteryClock
 from tests.simulation.operations import Objects
 from tests.simulation.pack_model import PackModel
 from tests.simulation.pack_workload import Shelves
@@ -88,7 +87,6 @@ class DirectoryNode(SimNode):
             self.disk,
             LocalReader(self.engine),
             clock=self._wall_clock,
-            work_clock=JitteryClock(self),
             bounds=self.bounds,
             pack_wait_seconds=PACK_WAIT_SECONDS,
             **arguments,

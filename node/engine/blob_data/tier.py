@@ -181,6 +181,11 @@ class Tier:
         self.cursor, self.min_size = min(mark.cursor, self._state.last_tid), mark.min_size
         changes.append(("meta", _CURSOR_KEY, seal(_CURSOR.pack(self.cursor, self.min_size))))
 
+    def prefetch_mark(self, marked: pb.OffloadedBlob) -> None:
+        """Read what `_mark` will read for one blob."""
+        if (blob := self._local_blob(marked.oid, marked.serial)) is not None:
+            self._chunk_store.plan_deletion(blob.number, blob.size)
+
     def _totals_change(self) -> Change:
         return FAMILY, _TOTALS_KEY, seal(_TOTALS.pack(self.blobs, self.total_bytes))
 
@@ -222,7 +227,7 @@ class Tier:
     def list_blobs(self, after: BlobKey | None, count: int) -> Generator[None, None, list[pb.OffloadedBlob]]:
         """Return up to `count` offloaded blobs whose object keys follow `after`, in the order of those keys.
 
-        Yields between the steps that cross the rows of removed blobs.
+        Yields at the end of a time slice, and between the steps that cross the rows of removed blobs.
         """
         start = _BY_OBJECT if after is None else _object_row_key(after) + b"\0"
         found: list[pb.OffloadedBlob] = []
@@ -232,6 +237,9 @@ class Tier:
                 epoch, oid, serial = _OBJECT.unpack(key[len(_BY_OBJECT) :])
                 size, crc32c = _CONTENT.unpack(unseal(FAMILY, key, sealed))
                 found.append(pb.OffloadedBlob(oid=oid, serial=serial, size=size, crc32c=crc32c, epoch=epoch))
+                if self._state.time_budget.is_spent():
+                    scan.paused_at = key + b"\0"
+                    break
             if start := scan.paused_at:
                 yield
         return found

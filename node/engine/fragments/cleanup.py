@@ -70,6 +70,12 @@ class Fragments:
             orphaned = self._state.orphaned[sequence.first_index] = OrphanedFragments(sequence.tid, sequence.pages)
             changes.append(_orphaned_change(sequence.first_index, orphaned))
 
+    def list_orphans(self) -> list[bytes]:
+        """Return the keys of the records that the next cleanup reads. There must be orphaned fragments."""
+        first_index, orphaned = min(self._state.orphaned.items())
+        page = page_key(first_index, orphaned.pages - 1)
+        return [oid + orphaned.tid for oid in read_page(page, self._state.require("pages", page))]
+
     def plan_cleanup(self) -> tuple[list[Change], tuple[int, OrphanedFragments]]:
         """Return the changes that remove one page of the oldest orphaned fragments, and what remains afterwards.
 
@@ -81,8 +87,7 @@ class Fragments:
         remaining = orphaned._replace(pages=orphaned.pages - 1)
         page = page_key(first_index, remaining.pages)
         changes: list[Change] = [("pages", page, None), _orphaned_change(first_index, remaining)]
-        for oid in read_page(page, self._state.require("pages", page)):
-            key = oid + orphaned.tid
+        for key in self.list_orphans():
             sealed = self._state.store.get("records", key)
             header = None if sealed is None else read_record_header(key, sealed)
             if header is not None and header.first_fragment == first_index:

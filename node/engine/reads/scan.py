@@ -9,11 +9,12 @@ from raftstorage.node.engine.schema import read_inline_data, read_record_header,
 from raftstorage.node.engine.state import EngineState
 from raftstorage.node.engine.store.bounded_scan import BoundedScan
 from raftstorage.node.engine.store.kv import prefix_end
+from raftstorage.node.engine.time_budget import LOOKUP_BATCH_SIZE
 from raftstorage.node.engine.types import PackedError, RecordTooLarge, Revision
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tids import next_tid
 
-#: A call stops after scanning this many objects or records, which takes a few milliseconds.
+#: A call stops after scanning this many objects or records, or at the end of its time slice.
 MAX_SCAN_ITEMS = 300
 #: If an object has more revisions than this, a scan seeks to its latest revision instead of reading them all.
 MAX_SCANNED_REVISIONS = 16
@@ -27,6 +28,10 @@ class Scanner:
     def __init__(self, state: EngineState, reader: Reader) -> None:
         self._state = state
         self._reader = reader
+        self._is_time_spent = state.time_budget.is_spent
+
+    def _must_stop(self, scanned: int) -> bool:
+        return scanned >= MAX_SCAN_ITEMS or (scanned > 0 and self._is_time_spent())
 
     # ---- objects -------------------------------------------------------------------------------------
 
@@ -48,7 +53,7 @@ class Scanner:
         size = 0
         scan = BoundedScan(self._state.store, "records")
         for scanned, oid in enumerate(_scan_oids(scan, start)):
-            if scanned >= MAX_SCAN_ITEMS:
+            if self._must_stop(scanned):
                 return page, oid
             large = 0
             try:
@@ -80,6 +85,8 @@ class Scanner:
         scan = BoundedScan(self._state.store, "records")
         while start and scanned < budget and not scan.paused_at:
             start, scanned = self._scan_sequentially(scan, start, scanned, budget, is_known, oids)
+            if self._is_time_spent():
+                break
         return oids, start
 
     def _scan_sequentially(
@@ -98,7 +105,7 @@ class Scanner:
             if not oid or not following.startswith(oid):
                 if oid and not is_known(oid) and self._is_unchanged(key, sealed):
                     oids.append(oid)
-                if scanned >= budget:
+                if scanned >= budget or (scanned % LOOKUP_BATCH_SIZE == 0 and oid and self._is_time_spent()):
                     return following[:8], scanned
                 oid = following[:8]
                 scanned += 1
@@ -122,14 +129,16 @@ class Scanner:
         """Return the data that each object had at the tid of the latest pack. `oids` must be ascending.
 
         An item is None if the object did not exist then. Large data is returned as an iterator of pieces.
+        If the time slice ends, the result covers only the first objects, but at least one.
         """
-        packed = self._state.pack.tid
-        if self._state.orphaned or not packed:
-            return [self._pieces_at_pack(oid) for oid in oids]
+        packed, find_neighbors = self._state.pack.tid, self._state.store.find_neighbors
         result: list[bytes | Iterator[bytes] | None] = []
-        found = self._state.store.floor_items("records", [oid + packed for oid in oids])
-        for oid, pair in zip(oids, found, strict=True):
-            if pair is None or pair[0][:8] != oid:
+        for count, oid in enumerate(oids):
+            if count % LOOKUP_BATCH_SIZE == 0 and count and self._is_time_spent():
+                break
+            if self._state.orphaned or not packed:
+                result.append(self._pieces_at_pack(oid))
+            elif (pair := find_neighbors("records", oid + packed)[0]) is None:
                 result.append(None)
             elif (data := read_inline_data(*pair)) is not None:
                 result.append(data)
@@ -158,7 +167,7 @@ class Scanner:
         previous = b""
         scan = BoundedScan(self._state.store, "transactions")
         for tid, sealed in scan.backward(start):
-            if len(found) == count or scanned >= MAX_SCAN_ITEMS:
+            if len(found) == count or self._must_stop(scanned):
                 return found, previous
             scanned += 1
             previous = tid
@@ -166,7 +175,7 @@ class Scanner:
             if tid <= self._state.pack.tid:
                 skip = int.from_bytes(before[8:], "big") if tid == before[:8] and len(before) > 8 else 0
                 for at, oid in self._reader.oid_positions(header, skip):
-                    if scanned >= MAX_SCAN_ITEMS and at != skip:
+                    if at != skip and self._must_stop(scanned):
                         return found, tid + at.to_bytes(8, "big")
                     scanned += 1
                     if self._reader.visible_header(oid + tid) is not None:

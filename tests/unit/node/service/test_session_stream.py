@@ -24,8 +24,6 @@ async def test_notices_are_sent_until_the_long_read_ends() -> None:
         yield pb.RequestBatch(requests=[pb.Request(id=1, history={})])
         await asyncio.sleep(2 * session_stream.WORKING_NOTICE_SECONDS)
 
-    reading = session_stream.read_requests(
-        Mock(put=put), receive(), [], Mock(), lambda *_: long_read, float, Mock()
-    )
+    reading = session_stream.read_requests(Mock(put=put), receive(), [], Mock(), lambda *_: long_read, Mock())
     await asyncio.wait_for(reading, 60)
     assert sent == [pb.Event(ping={})] * 2

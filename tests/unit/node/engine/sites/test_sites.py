@@ -13,7 +13,7 @@ from raftstorage.proto import LINEAGE_LEVEL, SITES_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.site_role import SiteRole
 
-from tests.support.engine_commands import change, everything, feed, in_fragments, p64
+from tests.support.engine_commands import change, everything, feed, finish, in_fragments, p64
 from tests.support.engines import MemoryEngine, RocksEngine, StoreEngine
 from tests.support.memory_store import MemoryStore
 from tests.unit.node.engine.site_commands import (
@@ -248,8 +248,9 @@ def test_unnumbered_pack_event_applies_only_at_its_position() -> None:
 
 def test_transaction_ids_of_recent_transactions() -> None:
     engine = StoreEngine(MemoryStore(), retention=8)
-    assert engine.reader.transaction_ids(p64(0), p64(99)) == {}
+    assert finish(engine.reader.transaction_ids(p64(0), p64(99))) == {}
     for tid in range(10, 70, 10):
         feed(engine, *in_fragments(p64(tid) * 2, tid, change(tid)), b"")
     for first, last, found in ((0, 99, (30, 40, 50, 60)), (40, 50, (40, 50)), (41, 49, ()), (61, 99, ())):
-        assert engine.reader.transaction_ids(p64(first), p64(last)) == {p64(tid): p64(tid) * 2 for tid in found}
+        ids = finish(engine.reader.transaction_ids(p64(first), p64(last)))
+        assert ids == {p64(tid): p64(tid) * 2 for tid in found}
