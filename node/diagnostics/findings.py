@@ -399,6 +399,9 @@ def _disconnected_advice(peer: pb.PeerStatus, statuses: Sequence[NodeStatus]) ->
     seen = [each for reply in list_replies(statuses) for each in reply.peers]
     if any(status.reply is not None or status.denied or _is_waiting_to_join(status) for status in own):
         return "it is running, so check its log, and the network between it and the leader"
+    for other in seen:
+        if other.connected and other.node_id > peer.node_id and peer.address and other.address == peer.address:
+            return f"wait, because node {other.node_id} has its address, and replaces it after catching up"
     has_exited = any(status.has_exited for status in own)
     if not has_exited and any(each.connected and each.node_id == peer.node_id for each in seen):
         return "another node is connected to it, so check whether it hangs, and its network to the leader"

@@ -108,3 +108,13 @@ def test_two_voters_get_a_notice_and_stay_healthy(voters, replicas, release, adv
     statuses = cluster(voters, replicas, release)
     notices = [each for each in list_notices(statuses) if "two voters" in each and advice in each]
     assert (len(notices), assess_health(statuses)) == (voters == "ab", "healthy")
+
+
+@pytest.mark.parametrize("is_copying", [True, False])
+def test_the_claim_of_a_pod_that_copies_its_snapshot_is_not_to_be_deleted(is_copying: bool) -> None:
+    statuses = lose(cluster("abc"), {3})
+    statuses[0].reply.peers.add(
+        node_id=4, address="n3:1", connected=is_copying, member_role="learner", state="snapshot"
+    )
+    advice = " ".join(each.advice for each in diagnose(statuses))
+    assert ("node 4 has its address" in advice) == ("delete its claim" not in advice) == is_copying
