@@ -36,11 +36,12 @@ def test_a_tenant_neither_checks_the_files_nor_runs_the_verify_job(mocks, nodes,
     assert mocks.check.call_count == mocks.record_run.call_count == count
 
 
-def test_unchecked_files_are_not_called_intact_and_do_not_fail_the_command(mocks, nodes):
+def test_unchecked_files_are_not_called_intact_and_fail_the_command(mocks, nodes):
     mocks.check.side_effect = CheckFailed("no memory")
     done = run_command("verify", "--cluster", nodes.addresses, timeout=SECONDS)
-    assert done.returncode == 0 and "intact" not in done.stdout
+    assert done.returncode == 1 and "intact" not in done.stdout
     assert "only partly checked" in done.stdout and "no memory" in done.stdout
+    assert not mocks.record_run.called
 
 
 def test_a_finding_fails_the_command_until_a_check_disproves_it(mocks, nodes):
