@@ -35,6 +35,7 @@ def run(test: Callable[..., Coroutine[Any, Any, None]]) -> Callable[..., None]:
 @pytest.fixture
 def engine() -> MemoryEngine:
     made = MemoryEngine()
+    made.state.time_budget.clock = time.perf_counter
     for start in range(10, 1010, 100):
         feed(made, *in_fragments(b"%016d" % start, start, change(*range(start, start + 100), size=300)))
     return made
