@@ -3,12 +3,13 @@
 import asyncio
 from contextlib import suppress
 from dataclasses import replace
+from pathlib import Path
 from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock, patch
 
 import pytest
 from raftstorage.node.integrity.checks import CheckFailed
-from raftstorage.node.integrity.monitor import MAX_REPAIRS, IntegrityMonitor
+from raftstorage.node.integrity.monitor import MAX_REPAIRS, IntegrityMonitor, Situation
 from raftstorage.node.raft.membership import Membership
 from raftstorage.node.raft.types import Role
 from raftstorage.node.snapshots.types import SnapshotError, SnapshotTooLarge
@@ -159,3 +160,20 @@ def test_the_monitor_of_an_intact_node_is_idle():
     node.installer.discard_partial_snapshot.side_effect = AssertionError("the monitor has not waited")
     node.poll(0)
     assert not node.checker.called
+
+
+@pytest.mark.parametrize("too_large", [2, 3])
+def test_each_peer_has_its_own_pause(too_large):
+    def fail(peer, *arguments):
+        last_attempts[peer == too_large] = node.now
+        raise SnapshotTooLarge if peer == too_large else SnapshotError
+
+    node, last_attempts = MonitoredNode(DATA), {}
+    node.intact_peers, node.repairer.repair.side_effect = {2, 3}, fail
+    node.poll(*range(250))
+    assert last_attempts == {True: 213, False: 127}
+
+
+def test_the_manual_lists_every_situation():
+    page = (Path(__file__).parents[4] / "docs/operations/corruption.md").read_text()
+    assert not [each for each in Situation if f"`{each.value[0]}`" not in page]

@@ -34,3 +34,4 @@ def test_the_exit_status_distinguishes_corruption_from_a_failed_write(error: str
     run = subprocess.run(command, check=False, capture_output=True, text=True, timeout=60)
     assert run.returncode == status
     assert "No space left" not in run.stderr or len(run.stderr.splitlines()) == 1
+    assert ("corruption.md" in run.stderr.splitlines()[-1]) == (status == 3)

@@ -1,0 +1,100 @@
+"""How snapshot checks are scheduled and repeated. The checks and the pauses are mocks."""
+
+import asyncio
+import errno
+from types import SimpleNamespace
+from unittest.mock import Mock
+
+import pytest
+from raftstorage.node.integrity.checks import CheckFailed
+from raftstorage.node.integrity.snapshot_guard import IncomingGuard, OutgoingGuard
+from raftstorage.node.snapshots.receiver import FetchedSnapshot
+from raftstorage.node.snapshots.types import SnapshotError
+
+from tests.support.polling import until
+from tests.unit.node.integrity.mock_node import INTACT, MockNode
+from tests.unit.node.snapshots.sources import NODE
+
+FETCHED = FetchedSnapshot(NODE / "fetched", 9, 1, b"")
+
+
+@pytest.fixture
+def node(monkeypatch):
+    """A node whose first eight checks are killed. `times` has the start of each check."""
+
+    async def sleep(seconds):
+        assert "cannot check a snapshot (killed)" in node.inspector.list_problems()[0]
+        node.now += seconds
+
+    def check(request):
+        node.times.append(node.now)
+        if len(node.times) <= 8:
+            raise CheckFailed("killed")
+        return INTACT
+
+    node = MockNode()
+    node.now, node.times, node.checker.side_effect, node.installer.fetch.return_value = 0, [], check, FETCHED
+    monkeypatch.setattr("raftstorage.node.integrity.inspector.asyncio", SimpleNamespace(sleep=sleep))
+    return node
+
+
+def choose(node):
+    guard = IncomingGuard(node.driver, node.snapshots, node.installer, node.marker, node.inspector, node.transfers)
+    return asyncio.run(guard.choose(SimpleNamespace(from_node=2, index=9)))
+
+
+def test_a_receiver_repeats_a_killed_check_but_not_the_transfer(node):
+    node.installer.is_snapshot_needed = True
+    assert choose(node) == FETCHED and node.installer.fetch.call_count == 1
+    assert node.times == [0, 1, 3, 7, 15, 31, 63, 113, 163]
+    assert not (node.marker.is_set or node.installer.discard.called or node.inspector.list_problems())
+
+
+def test_a_receiver_that_has_caught_up_discards_the_unchecked_snapshot(node):
+    with pytest.raises(SnapshotError, match="cannot check the snapshot: killed"):
+        choose(node)
+    assert node.installer.discard.called and not (node.marker.is_set or node.inspector.list_problems())
+
+
+@pytest.mark.parametrize(("needed_voters", "times"), [(set(), [0, 1, 3]), ({2}, [0])])
+def test_a_sender_repeats_a_killed_check_while_the_snapshot_is_used_and_no_commit_waits(
+    node, needed_voters, times
+):
+    node.transfers.needed_voters = needed_voters
+    guard = OutgoingGuard(node.marker, node.inspector, node.transfers)
+    with pytest.raises(SnapshotError, match="killed"):
+        asyncio.run(guard.check(FETCHED.path, 9, lambda: node.now >= 5))
+    assert node.times == times and not node.marker.is_set
+
+
+def test_one_snapshot_is_checked_at_a_time(node):
+    async def check(request):
+        events.append(request.index)
+        await asyncio.sleep(0)
+        events.append(request.index)
+        return INTACT
+
+    async def check_two():
+        await asyncio.gather(*(node.inspector.check_snapshot(NODE / str(n), n, lambda: False) for n in (1, 2)))
+
+    events, node.checker.side_effect = [], check
+    asyncio.run(check_two())
+    assert events == [1, 1, 2, 2]
+
+
+def test_a_failed_check_of_the_node_reveals_an_inaccessible_file(node):
+    def mock_open(path):
+        assert path.name != "LOCK"
+        raise OSError(errno.EACCES if path.name == "MANIFEST-1" else errno.ENOENT, "mock", str(path))
+
+    async def check_and_probe():
+        probing = asyncio.create_task(node.inspector.access.run())
+        with pytest.raises(CheckFailed):
+            await node.inspector.check_node()
+        await until(lambda: probing.done() or node.inspector.list_problems())
+
+    for name in ("LOCK", "MANIFEST-1"):
+        node.disk.put(NODE / "db" / name, b"")
+    node.disk.open_to_read = Mock(side_effect=mock_open)
+    asyncio.run(check_and_probe())
+    assert "db/MANIFEST-1" in node.inspector.list_problems()[0] and not node.marker.is_set
