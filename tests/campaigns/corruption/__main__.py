@@ -3,6 +3,7 @@
 A case is named FILE/DAMAGE/NODES/FINDER, such as `table/bit/leader/read`. No client may get wrong data or lose a
 commit, and with three nodes no operation may fail. A node with a damaged blob or record must keep running, and
 repair itself if it has an intact peer. A node that is reported healthy must restart, and serve all data.
+A node that exits is restarted only if the systemd unit would restart it.
 """
 
 from __future__ import annotations

@@ -8,6 +8,7 @@ import re
 import shutil
 import time
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from functools import partial
 from itertools import product
@@ -15,10 +16,10 @@ from pathlib import Path
 from typing import NamedTuple
 
 import ZODB
+from persistent.mapping import PersistentMapping
 from raftstorage.client.backup.storage import BackupStorage
-from raftstorage.ops.local import ClusterError
 
-from tests.campaigns.corruption.application import Report, digest, read_items
+from tests.campaigns.corruption.application import Report, digest, open_database, read_items
 from tests.campaigns.corruption.damage import DAMAGES, FILES
 from tests.campaigns.corruption.site import CURRENT, ITEMS, TIMEOUT_SECONDS, Site
 from tests.support.polling import wait_for
@@ -30,6 +31,8 @@ FINDERS = ("read", "verify", "start")
 EXIT_CORRUPT, EXIT_IDENTITY, EXIT_FATAL = 3, 5, 70
 #: How long the elections among three damaged nodes are counted.
 ELECTION_WINDOW_SECONDS = 15
+#: These commits fill more than the four memtables after which RocksDB compacts.
+MAX_FILLER_COMMITS = 50
 
 
 class Case(NamedTuple):
@@ -41,17 +44,6 @@ class Case(NamedTuple):
 def must_keep_running(file: str, damage: str) -> bool:
     """Return whether only reads of items meet this damage. Other damage may stop a node that applies a commit."""
     return bool(FILES[file].item) and (file != "table" or damage in ("bit", "zeros", "eio"))
-
-
-def try_to_start(site: Site, i: int) -> int:
-    """Start a node, and return 0 or the exit code with which it refuses."""
-    try:
-        site.cluster.start(i)
-    except ClusterError as error:
-        found = re.search(r"failed with exit code (\d+)", str(error))
-        assert found, error
-        return int(found[1])
-    return 0
 
 
 def replace_node(site: Site, i: int) -> None:
@@ -107,6 +99,8 @@ def check_stopped(site: Site, i: int, file: str, code: int) -> str:
         f"Input/output error: '{site.cluster.node_directory(i)}" in site.cluster.log_path(i).read_text()
     )
     assert code == expected or (code == EXIT_FATAL and is_read_error), f"the node exited with {code}"
+    last_line = site.cluster.log_path(i).read_text().splitlines()[-1]
+    assert code != EXIT_CORRUPT or "corruption.md" in last_line, last_line
     if len(site.cluster) > 1:
         site.check_application()
         replace_node(site, i)
@@ -122,7 +116,7 @@ def check_contained(site: Site, file: str, damage: str, item: str) -> str:
         assert item in unreadable and len(unreadable) <= (15 if file == "table" else 1), unreadable
     assert not site.run("status").stdout.startswith("healthy")
     site.cluster.kill(0)
-    if code := try_to_start(site, 0):
+    if code := site.supervisor.start(0):
         assert not must_keep_running(file, damage), f"the node refused to restart, with {code}"
         return f"contained; at the restart, {check_stopped(site, 0, file, code)}"
     assert site.status(0).integrity.finding or not unreadable, "the restart has erased the finding"
@@ -138,7 +132,7 @@ def run_damage(file: str, damage: str, victims: list[int], finder: str, site: Si
         if finder == "start":
             cluster.stop(i)
         item = site.damage(i, file, damage)
-        if finder == "start" and (code := try_to_start(site, i)):
+        if finder == "start" and (code := site.supervisor.start(i)):
             return f"at the start, {check_stopped(site, i, file, code)}"
     # A deleted file may still be open, or have a second name. Then only `verify` can find the damage.
     is_found = finder == "read" and all(site.list_unreadable(i, [item]) for i in victims)
@@ -149,18 +143,23 @@ def run_damage(file: str, damage: str, victims: list[int], finder: str, site: Si
         if len(cluster) > 1:
             site.check_application()
         final = "would not start again|has no other node"
-        return all(not s.integrity.finding or re.search(final, str(s.problems)) for s in map(site.status, victims))
+        statuses = {i: site.status(i) for i in victims}
+        return all(
+            not each.integrity.finding or re.search(final, str(each.problems))
+            if each.node_id
+            else site.supervisor.poll(i)
+            for i, each in statuses.items()
+        )
 
     wait_for(is_settled, "the repair", TIMEOUT_SECONDS, 2.0)
     results = [site.status(i).integrity for i in victims]
-    for i in set(cluster.members) - set(site.list_running()):
-        code = cluster.wait_exit(i)
-        may_stop = not must_keep_running(file, damage) or (file, finder) == (
-            "table",
-            "start",
-        )  # a start may compact
-        assert i in victims and may_stop, f"node {i + 1} exited with {code}"
-        return check_stopped(site, i, file, code)
+    # A start may compact.
+    may_stop = not must_keep_running(file, damage) or (file, finder) == ("table", "start")
+    for i in cluster.members:
+        code, exits = site.supervisor.poll(i), site.supervisor.exits[i]
+        assert not exits or (i in victims and may_stop), f"node {i + 1} exited with {exits}"
+        if code:
+            return check_stopped(site, i, file, code)
     if any(each.finding for each in results):
         if len(cluster) == 1:
             return check_contained(site, file, damage, item)
@@ -172,6 +171,44 @@ def run_damage(file: str, damage: str, victims: list[int], finder: str, site: Si
     check_intact(site, victims)
     assert all(len(each.repairs) <= 1 for each in results), "one fault needed several repairs"
     return "repaired" if all(each.repairs for each in results) else "cleared" if is_found else "harmless"
+
+
+def run_pack(site: Site, victim: int) -> None:
+    done = site.run("pack", "--days", "0")
+    assert not done.returncode or len(site.cluster) == 1, done.stdout + done.stderr
+
+
+def force_compaction(site: Site, victim: int) -> None:
+    """Write new objects until RocksDB has enough tables to compact them, which stops the victim."""
+    with open_database(site.cluster.addresses, site.cluster.certificates.writer, read_ahead=0) as db:
+        for _ in range(MAX_FILLER_COMMITS):
+            if site.supervisor.exits[victim]:
+                return
+            with db.transaction() as connection:
+                connection.root.filler = [PersistentMapping(text=bytes(50_000)) for _ in range(80)]
+
+
+def run_fatal_damage(damage: str, victim: int, find: Callable[[Site, int], None], site: Site) -> str:
+    """Work that must not skip data meets a damaged table. One restart leads to the repair, or to containment."""
+    if damage == "eio":
+        site.allow_read_errors(victim)
+    site.start()
+    item, exits = site.damage(victim, "table", damage), site.supervisor.exits[victim]
+
+    def is_settled() -> bool:
+        assert not site.supervisor.poll(victim), f"the node stays down after {exits}"
+        status = site.status(victim)
+        return bool(status.integrity.repairs) or "has no other node" in str(status.problems)
+
+    with ThreadPoolExecutor(1) as thread:
+        finder = thread.submit(find, site, victim)
+        wait_for(is_settled, "the repair", TIMEOUT_SECONDS, 0.3)
+        finder.result()
+    assert exits == [EXIT_FATAL], f"the node exited with {exits}"
+    if len(site.cluster) == 1:
+        return check_contained(site, "table", damage, item)
+    check_intact(site, [victim])
+    return "repaired"
 
 
 def run_all_damaged(file: str, site: Site) -> str:
@@ -223,6 +260,10 @@ def list_cases() -> dict[str, Case]:
         if not (may_lose_quorum or is_impossible):
             run = partial(run_damage, file, damage, victims, finder)
             cases[f"{file}/{damage}/{role}/{finder}"] = Case(1 if role == "single" else 3, victims, run)
+    finders = {"pack": run_pack, "compaction": force_compaction}
+    for damage, role, finder in product(("bit", "eio"), ("leader", "follower", "single"), finders):
+        run = partial(run_fatal_damage, damage, VICTIMS[role][0], finders[finder])
+        cases[f"table/{damage}/{role}/{finder}"] = Case(1 if role == "single" else 3, VICTIMS[role], run)
     for file in (name for name, kind in FILES.items() if kind.item):
         cases[f"{file}/bit/all/read"] = Case(3, [0, 1, 2], partial(run_all_damaged, file))
         cases[f"{file}/bit/leader/replacement"] = Case(3, [0], partial(run_replacement, file))
@@ -235,7 +276,7 @@ def run_case(name: str, parent: Path, seed: int = 0, release: Release = CURRENT)
     case, directory = list_cases()[name], parent / name.replace("/", "_")
     with Site(directory, case.nodes, release, case.victims, random.Random(f"{name} {seed}")) as site:
         outcome = case.run(site)
-        for i in site.list_running() if "exited" not in outcome else ():
+        for i in (each for each in site.list_running() if not site.supervisor.exits[each]):
             assert "Traceback" not in site.cluster.log_path(i).read_text(), f"node {i + 1} has logged a traceback"
     shutil.rmtree(directory)
     return outcome

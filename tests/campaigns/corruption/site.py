@@ -23,6 +23,7 @@ from ZODB.blob import Blob
 
 from tests.campaigns.corruption.application import Application, digest, open_database
 from tests.campaigns.corruption.damage import FILES, damage_file, locate
+from tests.campaigns.corruption.supervisor import Supervisor
 from tests.campaigns.nemesis.disk import compile_shim
 from tests.support.commands import ForkedCluster, run_command
 from tests.support.polling import wait_for
@@ -120,6 +121,7 @@ class Site(ExitStack):
         self.directory, self.release, self._rng = directory, release, rng
         self.revisions = json.loads((directory / "revisions.json").read_text())
         self.cluster = Cluster(directory, [CURRENT if i in upgraded else release for i in range(nodes)])
+        self.supervisor = Supervisor(self.cluster)
         self.callback(self.cluster.close)
         self.callback(lambda: [self.cluster.kill(i) for i in self.list_running()])
 

@@ -16,6 +16,7 @@ from tests.campaigns.systemd.campaign import list_steps, require_no_crash
 from tests.campaigns.systemd.lab import Lab
 from tests.campaigns.systemd.manual import ROOT
 from tests.campaigns.systemd.plone import PloneSite
+from tests.campaigns.systemd.repair import repair_after_pack
 
 
 def extract(revision: str, directory: Path) -> Path:
@@ -38,6 +39,7 @@ def main(
     cache: Annotated[Path, typer.Argument(help="Keeps downloads, Plone, and each kind of backup's last run.")],
     old: Annotated[str, typer.Option(help="Start with this git revision, and upgrade to HEAD.")] = "",
     bucket: Annotated[bool, typer.Option("--bucket/--directory", help="The kind of backup.")] = True,
+    repair: Annotated[bool, typer.Option("--repair", help="Only damage a table, and pack.")] = False,
 ) -> None:
     """Type the Plone guide and the systemd procedures into containers, while files are uploaded to Plone."""
     missing = [each for each in ("systemd-nspawn", "debootstrap", "ssh", "scp") if not shutil.which(each)]
@@ -46,6 +48,10 @@ def main(
     started = time.monotonic()
     with prepare_lab(cache.resolve(), old, has_bucket=bucket) as lab:
         lab.start()
+        if repair:
+            repair_after_pack(lab)
+            print("systemd has restarted the damaged node once, and the node has repaired itself")
+            return
         site = PloneSite(lab)
         for step in list_steps(lab):
             print(f"{time.monotonic() - started:4.0f} s: {step.__doc__}", flush=True)

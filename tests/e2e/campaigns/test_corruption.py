@@ -18,8 +18,14 @@ from tests.support.commands import COMMAND, ForkedProcess, install_forking_comma
 from tests.support.manual import read_blocks
 from tests.support.polling import wait_for
 
-SAMPLE = ("logged-blob/bit/both/read", pytest.param("table/zeros/leader/verify", marks=pytest.mark.thorough))
+SAMPLE = (
+    "logged-blob/bit/both/read",
+    "table/bit/follower/pack",
+    pytest.param("table/zeros/leader/verify", marks=pytest.mark.thorough),
+)
 THOROUGH_SAMPLE = (
+    "table/eio/leader/compaction",
+    "table/bit/single/pack",
     "rocksdb-blob/truncated/follower/read",
     "manifest/zeros/follower/verify",
     "logged-blob/bit/single/read",
