@@ -171,6 +171,7 @@ class DiskWatcher:
         self._voter_sets = voter_sets
         self._node_id = node_id
         self._full = full
+        self.full_peers = () if full is None else full
         self._measure_error = ""  # empty if the last measurement succeeded
         self._is_fresh = False
         self._found_nearly_full = asyncio.Event()

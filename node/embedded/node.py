@@ -21,6 +21,7 @@ import logging
 import os
 import secrets
 import sys
+import time
 from collections import Counter
 from collections.abc import Callable, Coroutine, Iterable, Mapping
 from contextlib import AsyncExitStack, ExitStack, suppress
@@ -64,6 +65,8 @@ from raftstorage.node.embedded.spawn import is_daemon_starting, spawn_daemon, sp
 from raftstorage.node.monitoring.database_metrics import DatabaseSample
 from raftstorage.node.monitoring.metrics import NodeMetrics
 from raftstorage.node.options import check_limits
+from raftstorage.node.pack.packer import SUBSCRIBER_TIMEOUT_SECONDS
+from raftstorage.node.peers.clock import ClockReport
 from raftstorage.node.process.runtime import run_in_thread, start_background_task
 from raftstorage.node.process.stalls import StallMonitor
 from raftstorage.node.raft.membership import Member
@@ -71,6 +74,7 @@ from raftstorage.node.raft.types import Config
 from raftstorage.node.replica.admission import Amount
 from raftstorage.node.replica.driver import Driver
 from raftstorage.node.rpc.server import PortInUse, Server
+from raftstorage.node.service.context import NodeContext
 from raftstorage.node.service.settings import ServiceSettings
 from raftstorage.node.versions import VERSIONS
 from raftstorage.proto import (
@@ -229,7 +233,7 @@ class EmbeddedNode:
         self._loop = asyncio.get_running_loop()
         try:
             directory, identity, durable, space, is_copy = await run_in_thread(lambda: self._open(create))
-            parts = self._assemble(directory, identity, durable)
+            parts = self._assemble(directory, identity, durable, is_copy)
             self._driver = driver = parts.driver
             # Check the latest membership in the log. After a crash, the one in the database may be older.
             if driver.membership.ids != {identity.node_id}:
@@ -240,9 +244,18 @@ class EmbeddedNode:
             disk.set_initial_usage(space)
             loads = LocalReader(durable.databases.default)
             self._files.callback(loads.close)
-            serve = partial(LocalService, disk=disk, loads=loads, directory=self.path)
-            self._service = parts.add_storage(serve, is_copy=is_copy)
-            self._service.exclusive = self.exclusive
+            context = NodeContext(
+                identity=identity,
+                limits=self.limits,
+                metrics=self.metrics,
+                disk=disk,
+                clock=time.time,
+                clock_report=ClockReport,
+                directory=self.path,
+                pack_wait_seconds=SUBSCRIBER_TIMEOUT_SECONDS,
+                exclusive=self.exclusive,
+            )
+            self._service = LocalService(driver, context, loads)
             driver.on_ready.append(self._ready_or_failed.set)
             parts.members.record_member_info(
                 Member(identity.node_id, instance=identity.instance, version=VERSIONS.level)
@@ -267,11 +280,12 @@ class EmbeddedNode:
                 text += permission_hint(self.path)
             raise (DirectoryInUse if isinstance(error, DirectoryLocked) else CannotOpen)(text) from error
 
-    def _assemble(self, directory: NodeDirectory, identity: NodeIdentity, durable: DurableState) -> NodeComponents:
+    def _assemble(
+        self, directory: NodeDirectory, identity: NodeIdentity, durable: DurableState, is_copy: bool
+    ) -> NodeComponents:
         settings = Settings(
             raft=Config(identity.node_id, frozenset(), max_apply_bytes=MAX_APPLY_BYTES),
             tick_seconds=TICK_SECONDS,
-            limits=self.limits,
             log_keep_bytes=LOG_KEEP_BYTES,
             log_keep_seconds=LOG_KEEP_SECONDS,
             max_replay_entries=MAX_REPLAY_ENTRIES,
@@ -287,7 +301,7 @@ class EmbeddedNode:
             writer=InlineLogWriter,
             in_thread=run_in_thread,
         )
-        return NodeComponents(identity, durable, settings, environment)
+        return NodeComponents(identity, durable, settings, environment, None, is_copy=is_copy)
 
     def _set_active(
         self, driver: Driver, background_tasks: Callable[[], Iterable[Coroutine[Any, Any, None]]], active: bool

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Callable
-from functools import partial
-from typing import Any
 
 import grpc
 from google.protobuf.message import DecodeError
@@ -15,34 +13,35 @@ from raftstorage.node.replica.driver import Driver, LeadershipLost
 from raftstorage.node.rpc.auth import CALLER
 from raftstorage.node.rpc.server import HELLO_TIMEOUT_SECONDS, ServerCall
 from raftstorage.node.service.batches import Batch, parse_batch
+from raftstorage.node.service.context import NodeContext
 from raftstorage.node.service.database_names import RequestedName, Selection, select_database
 from raftstorage.node.service.rollback_detection import HANDSHAKE_WAIT_SECONDS
 from raftstorage.node.service.session_stream import Context
+from raftstorage.node.service.shared import SharedResources
 from raftstorage.node.service.storage import StorageService
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto import storage_pb2_grpc
 from raftstorage.proto.databases import is_default_name
 from raftstorage.proto.transport.channels import SESSION_KEY
 
-#: Like `StorageService`, with all arguments bound except the driver, `shared` and those of `StorageRouter`.
-ServiceFactory = Callable[..., StorageService]
+ServiceFactory = Callable[[DatabaseDriver, NodeContext, SharedResources | None], StorageService]
 
 
 class StorageRouter(storage_pb2_grpc.StorageServicer):
     """Keeps one `StorageService` for each database in the catalog, and routes streams to them.
 
     A stream that selects no database goes to the default database's service, whose handshake refuses it.
-    `arguments` are passed to `create_service`.
 
     Attributes:
         services: The service of each database, by its number.
         default: The service of the default database.
     """
 
-    def __init__(self, driver: Driver, create_service: ServiceFactory, **arguments: Any) -> None:
+    def __init__(self, driver: Driver, node: NodeContext, create_service: ServiceFactory = StorageService) -> None:
         self._driver = driver
-        self._create_service = partial(create_service, **arguments)
-        self.default = self._create_service(DatabaseDriver(driver, 0))
+        self._node = node
+        self._create_service = create_service
+        self.default = create_service(DatabaseDriver(driver, 0), node, None)
         self.services = {0: self.default}
         self._unrouted = 0  # streams that have no service yet
         self._stopping = False
@@ -74,7 +73,7 @@ class StorageRouter(storage_pb2_grpc.StorageServicer):
 
     def _open_service(self, number: int) -> None:
         driver = DatabaseDriver(self._driver, number)
-        self.services[number] = self._create_service(driver, shared=self.default.shared)
+        self.services[number] = self._create_service(driver, self._node, self.default.shared)
         # The service has missed the notifications with which this node became the leader.
         if driver.role is Role.LEADER:
             for on_role in driver.on_role:

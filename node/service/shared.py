@@ -15,6 +15,7 @@ from raftstorage.node.process.stalls import timed_work
 from raftstorage.node.replica.admission import MAX_QUEUED_WRITES, AdmissionLimits, Amount, DrainRate
 from raftstorage.node.replica.budgets import Budgets
 from raftstorage.node.replica.driver import Driver
+from raftstorage.node.service.context import NodeContext
 from raftstorage.node.service.initial_restore import awaits_restore
 from raftstorage.node.service.reads.scheduler import MAX_PARKED, ReadBarriers
 from raftstorage.node.service.reads.tier_reader import TierReader
@@ -101,14 +102,8 @@ class SharedResources:
         tier_reader: Reads offloaded blobs from the blob store.
     """
 
-    def __init__(
-        self,
-        driver: Driver,
-        metrics: NodeMetrics,
-        limits: ServiceSettings,
-        bounds: AdmissionLimits,
-        tick_seconds: float = TICK_SECONDS,
-    ) -> None:
+    def __init__(self, driver: Driver, node: NodeContext, tick_seconds: float) -> None:
+        metrics, limits = node.metrics, node.limits
         self.services: dict[int, DatabaseService] = {}
         self.sessions: set[ClientSession] = set()
         self.request_count = 0
@@ -120,7 +115,7 @@ class SharedResources:
         self.ticker = Ticker(tick_seconds, lambda now: self.drain_rate.tick(now, driver.backlog.items > 0))
         metrics.watch_databases(lambda: self._samples(driver, limits))
         metrics.watch_awaits_restore(lambda: awaits_restore(driver.databases, limits))
-        self._watch_queues(driver, metrics, limits, bounds)
+        self._watch_queues(driver, metrics, limits, node.bounds)
 
     def add_service(self, number: int, service: DatabaseService) -> None:
         self.services[number] = service

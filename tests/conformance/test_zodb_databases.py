@@ -7,12 +7,12 @@ embedded storage here. The same file name gives the same database.
 from __future__ import annotations
 
 import contextlib
-import functools
 import importlib
 import shutil
 import time
 import unittest
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -92,7 +92,10 @@ class Storages:
 def storages(disk_directory: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[Storages]:
     made = Storages(disk_directory)
     # Some tests install a fake clock. The embedded node must use it, as a FileStorage does.
-    clocked = functools.partial(LocalService, clock=lambda: time.time())
+
+    def clocked(driver, node, loads):
+        return LocalService(driver, replace(node, clock=lambda: time.time()), loads)
+
     monkeypatch.setattr("raftstorage.node.embedded.node.LocalService", clocked)
     importlib.import_module("ZODB.tests.MVCCMappingStorage")  # derives from the one that is replaced
     for module in ("ZODB.MappingStorage.MappingStorage", "ZODB.FileStorage.FileStorage"):

@@ -13,7 +13,7 @@ import inspect
 from collections import Counter
 from collections.abc import AsyncIterator, Callable, Coroutine, Iterator, Sequence
 from contextlib import ExitStack, asynccontextmanager, contextmanager, nullcontext, suppress
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 from random import Random
@@ -30,7 +30,8 @@ from raftstorage.node.embedded.node import DirectoryInUse
 from raftstorage.node.embedded.reader import LocalReader
 from raftstorage.node.embedded.service import LocalService
 from raftstorage.node.embedded.spawn import WAITING_LINE
-from raftstorage.node.replica.driver import Driver
+from raftstorage.node.service.context import NodeContext
+from raftstorage.node.service.handshake import DEFAULT_READ_SHARE
 from raftstorage.node.service.responses import Handler, Responder
 from raftstorage.node.service.settings import ServiceSettings
 from raftstorage.proto import storage_pb2 as pb
@@ -44,7 +45,7 @@ from tests.simulation.history import History
 from tests.simulation.invariants import InvariantChecker
 from tests.simulation.mutants.sharing import MUTANTS
 from tests.simulation.network import Network
-from tests.simulation.node import PACK_WAIT_SECONDS, SimNode
+from tests.simulation.node import SimNode
 from tests.simulation.operations import Objects
 from tests.simulation.pack_model import PackModel
 from tests.simulation.pack_workload import Shelves
@@ -81,16 +82,8 @@ def _handle_and_sometimes_fail(handler: Handler, rng: Random, request: Any, resp
 class DirectoryNode(SimNode):
     """The database node, which runs in the process that has opened the directory."""
 
-    def _new_service(self, driver: Driver, **arguments: Any) -> LocalService:
-        service = LocalService(
-            driver,
-            self.disk,
-            LocalReader(self.engine),
-            clock=self._wall_clock,
-            bounds=self.bounds,
-            pack_wait_seconds=PACK_WAIT_SECONDS,
-            **arguments,
-        )
+    def _new_service(self, node: NodeContext) -> LocalService:
+        service = LocalService(self.driver, replace(node, share=DEFAULT_READ_SHARE), LocalReader(self.engine))
         service._is_gil_contended = lambda: False
         slips = self.world.random(f"slips {self.incarnation}")
         commits = {

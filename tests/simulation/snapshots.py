@@ -206,15 +206,21 @@ class Snapshots:
             rng=self._ids,
         )
 
-    def create_store(self, checkpoint: Callable[[Path], Awaitable[Checkpoint]], **arguments: Any) -> SnapshotStore:
+    def create_store(
+        self,
+        checkpoint: Callable[[Path], Awaitable[Checkpoint]],
+        floor: Callable[[], int],
+        applied: Callable[[], int],
+    ) -> SnapshotStore:
         return SnapshotStore(
             DIRECTORY / "snapshots",
             partial(self._observe_checkpoint, checkpoint),
+            floor,
+            applied,
             options=self._options,
             files=self._node.databases.disk,
             worker=self._worker,
             new_id=lambda: f"{self._ids.getrandbits(128):032x}",
-            **arguments,
         )
 
     async def _observe_checkpoint(

@@ -8,7 +8,7 @@ from typing import Any
 from unittest import mock
 
 import pytest
-from raftstorage.node.assembly import Settings
+from raftstorage.node.service.context import NodeContext
 from raftstorage.proto import storage_pb2 as pb
 
 from tests.simulation import client, node
@@ -21,9 +21,11 @@ MAX_NODES = 5
 
 
 def limits_in_turn() -> Any:
-    """Return a settings factory. All nodes start with the same limit, and each restart uses the next of LIMITS."""
+    """Return a context factory. All nodes start with the same limit, and each restart uses the next of LIMITS."""
     turn = itertools.chain(itertools.repeat(1 << 20, MAX_NODES), itertools.cycle(LIMITS))
-    return lambda limits, **options: Settings(limits=replace(limits, max_transaction_bytes=next(turn)), **options)
+    return lambda limits, **options: NodeContext(
+        limits=replace(limits, max_transaction_bytes=next(turn)), **options
+    )
 
 
 @pytest.mark.timeout(600)
@@ -33,7 +35,7 @@ def test_a_transaction_rejected_as_too_large_was_never_committed() -> None:
     trace: list[str] = []
     for seed in SEEDS:
         with (
-            mock.patch.object(node, "Settings", limits_in_turn()),
+            mock.patch.object(node, "NodeContext", limits_in_turn()),
             mock.patch.object(client, "UNEXPECTED_REASONS", client.UNEXPECTED_REASONS - {pb.TOO_LARGE}),
         ):
             result = Simulation(Plan.draw(seed, ["kill"]), trace.append).run()

@@ -39,6 +39,8 @@ def create_handshaker(node: int) -> Handshaker:
         ADDRESSES[node],
         lambda peer: INSTANCES.get(peer, ""),
         lambda: TIMELINES,
+        on_handshake=lambda hello: None,
+        find_link={}.get,
     )
     handshaker.starts = pb.Starts(history=1, number=2, marks=[3, 4])
     return handshaker

@@ -15,6 +15,7 @@ from raftstorage.node.monitoring.metrics import NodeMetrics
 from raftstorage.node.peers.handshake import REFUSAL_KEY, PeerInfo
 from raftstorage.node.peers.health import PeerProblem
 from raftstorage.node.peers.transport import PeerTransport
+from raftstorage.node.raft.membership import Membership
 from raftstorage.node.raft.types import Entry, EntryKind, Message, MessageType
 from raftstorage.node.rpc.server import Server
 from raftstorage.proto import PROTOCOL_VERSION, raft_pb2_grpc
@@ -65,6 +66,9 @@ class PeerNode:
 
     async def start(self, members: Mapping[int, str]) -> None:
         own: dict[str, Any] = {
+            "instance": "",
+            "membership": Membership,
+            "on_handshake": lambda hello: None,
             "address": self.address,
             "known_instance": lambda node: self.known.get(node, ""),
             "on_accepted": self.accepted.append,

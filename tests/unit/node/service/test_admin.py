@@ -12,7 +12,6 @@ import grpc.aio
 import pytest
 from raftstorage.node.datadir.identity import NodeIdentity
 from raftstorage.node.membership.join import JoiningService
-from raftstorage.node.membership.members import MembershipManager
 from raftstorage.node.raft.membership import Change, Member
 from raftstorage.node.rpc.server import Server
 from raftstorage.node.service.admin import service as admin
@@ -21,6 +20,7 @@ from raftstorage.node.versions import VERSIONS
 from raftstorage.proto import admin_pb2 as pb
 from raftstorage.proto import admin_pb2_grpc
 
+from tests.unit.node.membership.managers import manage_members
 from tests.unit.node.replica.driver_cluster import Cluster, run
 
 NEW = "a" * 32
@@ -60,7 +60,7 @@ def joining(**changes: Any) -> pb.JoinRequest:
 async def service(cluster: Cluster) -> AdminService:
     driver = await cluster.leader()
     identity = NodeIdentity("c" * 32, driver.node_id, {})
-    return AdminService(driver, identity, MembershipManager(driver), VERSIONS, StatusSources())
+    return AdminService(driver, identity, manage_members(driver), VERSIONS, StatusSources())
 
 
 @pytest.mark.parametrize(
@@ -161,10 +161,10 @@ def test_an_initial_member_is_empty_until_it_hears_from_a_leader(tmp_path: Path)
         async with Cluster(tmp_path, 2) as cluster:
             cluster.network.cut.add(2)
             founder = NodeIdentity("c" * 32, 1, {1: "one:1", 2: "two:1"}, NEW)
-            admin = AdminService(cluster[1], founder, MembershipManager(cluster[1]), VERSIONS, StatusSources())
+            admin = AdminService(cluster[1], founder, manage_members(cluster[1]), VERSIONS, StatusSources())
             assert (await admin.Identify(pb.IdentifyRequest(), Context())).empty
             joined = replace(founder, members={})  # a node that has joined was admitted by an existing cluster
-            other = AdminService(cluster[1], joined, MembershipManager(cluster[1]), VERSIONS, StatusSources())
+            other = AdminService(cluster[1], joined, manage_members(cluster[1]), VERSIONS, StatusSources())
             assert not (await other.Identify(pb.IdentifyRequest(), Context())).empty
             cluster.network.cut.clear()
             await cluster.leader()
