@@ -40,6 +40,7 @@ from raftstorage.proto.tids import (
 )
 from raftstorage.proto.tier import OWNER_PREFIX
 
+from .announcements import is_announced
 from .keys import get_key
 from .manifest import (
     BLOBS,
@@ -462,12 +463,62 @@ class Archive:
         """Yield a blob in chunks. Raises BackupError, at the latest after the last chunk, if it is corrupt."""
         name, total = blob_name(digest), hashlib.sha256()
         with naming_file(name):
-            for data in self.store.stream(name):
+            for data in self._stream_any_copy(name):
                 total.update(data)
                 self.on_read(len(data))
                 yield data
             if self.blob_digest(total.digest()) != digest:
                 raise Corrupt(f"{self.store.name}/{name} is corrupt: its checksum does not match")
+
+    def _stream_any_copy(self, name: str) -> Iterator[bytes]:
+        """Yield the blob file `name`. If it is missing or disappears meanwhile, continue in a spare copy."""
+        yielded, errors = 0, []
+        for copy in self._list_copies(name):
+            position = 0
+            try:
+                for data in self.store.stream(copy):
+                    if rest := data[yielded - position :]:
+                        yield rest
+                    position, yielded = position + len(data), yielded + len(rest)
+            except Missing as error:
+                errors.append(error)
+            else:
+                return
+        raise errors[0]
+
+    def _list_copies(self, name: str) -> Iterator[str]:
+        """Yield a blob's usual name, and only then list its spare copies."""
+        yield name
+        for file in self.store.files(f"{name}-"):
+            yield file.name
+
+    def save_spares(self, latest: Manifest, digests: Iterable[bytes]) -> None:
+        """Give a spare copy to each of these blobs whose deletion the manifest `latest` announces.
+
+        Raises Unavailable if such a blob has just been deleted.
+        """
+        for digest in digests:
+            if is_announced(latest.deleting, name := blob_name(digest)):
+                # Reusing a spare's name keeps a blob that is saved often from collecting copies.
+                safe = (each for each in self._list_copies(name) if not is_announced(latest.deleting, each))
+                try:
+                    self.copy_blob(digest, next(safe, f"{name}-{secrets.token_hex(8)}"))
+                except Missing:
+                    raise Unavailable(
+                        f"a prune has deleted {self.store.name}/{name}. Run the backup again"
+                    ) from None
+        self.store.flush()
+
+    def copy_blob(self, digest: bytes, name: str) -> None:
+        """Verify any copy of a blob, and write it to the file `name`. The caller must flush the store."""
+        path = self.store.create_temporary_file()
+        try:
+            with self.store.open_temporary_file(path) as file:
+                for data in self.stream_blob(digest):
+                    file.write(data)
+            self.store.move_in(path, name)
+        finally:
+            path.unlink(missing_ok=True)
 
     def check_blob(self, digest: bytes) -> None:
         """Read a whole blob. Raises BackupError if it is missing or corrupt. Thread-safe, like `stream_blob`."""

@@ -204,8 +204,8 @@ class EncryptedStore:
     def names(self) -> list[str]:
         return [name for name in self._inner.names() if not name.endswith(_MARKER_SUFFIX)]
 
-    def remove(self, name: str) -> None:
-        self._inner.remove(name)
+    def remove(self, name: str) -> bool:
+        return self._inner.remove(name)
 
     def remove_partial_files(self) -> None:
         self._inner.remove_partial_files()

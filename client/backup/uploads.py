@@ -64,7 +64,8 @@ class PendingUploads:
         """Raise Unavailable if a prune may have deleted a blob of the segment that is about to follow `latest`.
 
         The segment's own existence does not rule that out, because the segment is newer than its blobs. A prune
-        can delete even a new upload that has replaced an obsolete blob, but it then publishes a manifest.
+        can delete even a new upload that has replaced an obsolete blob, but it then publishes a manifest
+        to withdraw its announcement. Until then, the blob needs a spare copy (see `announcements.py`).
         """
         if latest == self._manifest and self._is_recent():
             is_safe = True

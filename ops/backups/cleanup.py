@@ -8,8 +8,9 @@ Deletions of one kind of file overlap, because any subset of the obsolete files 
 
 - A deletion starts only after the files that replace it were read (see `Verifier`).
 - All deletions of one kind end before the next kind begins (see `ObsoleteFiles`).
-- The check that no run has uploaded a blob again comes directly before that blob's deletion. The two are not
-  atomic, so a new manifest and a second check follow (see `_check_deleted_blobs`).
+- A manifest announces a blob's deletion (see `client/backup/announcements.py`).
+- The check that no run has uploaded a blob again comes directly before that blob's deletion. That check is the
+  only protection for the runs of older releases, which ignore announcements.
 
 A store that refuses deletions accumulates millions of files. Listings are therefore streamed, and end at the
 refusals.
@@ -20,19 +21,19 @@ from __future__ import annotations
 import heapq
 import logging
 import re
-import threading
+import secrets
 import time
 from bisect import bisect_left
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import contextmanager, suppress
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import replace
-from itertools import chain, islice
+from itertools import chain, islice, takewhile
 from typing import NamedTuple
 
+from raftstorage.client.backup.announcements import announce, withdraw
 from raftstorage.client.backup.archive import Archive
 from raftstorage.client.backup.cuts import CutFiles
-from raftstorage.client.backup.external_sort import ExternalSorter
 from raftstorage.client.backup.manifest import (
     BLOBS,
     SEGMENTS,
@@ -40,6 +41,7 @@ from raftstorage.client.backup.manifest import (
     blob_name,
     manifest_name,
     read_manifest,
+    strip_spare_suffix,
 )
 from raftstorage.client.backup.stores import DAMAGE_ERRORS, File, Missing, Refused
 from raftstorage.ops.backups.reads import track_reads
@@ -71,9 +73,11 @@ MAX_SEARCHED_MANIFESTS = 500
 VERIFICATION_LIFETIME_SECONDS = 6 * 3600.0
 #: A blob is left to a later prune if the check before its deletion took longer, because the result is stale.
 MAX_BLOB_CHECK_SECONDS = 30.0
+#: The blobs of one announcement. Each announcement costs two manifests, and stays if the prune is interrupted.
+MAX_ANNOUNCED_BLOBS = 512
 
 _SEGMENT = re.compile(rf"{SEGMENTS}([0-9a-f]{{16}})-[0-9a-f]{{8}}\.zst")
-_BLOB = re.compile(rf"{BLOBS}([0-9a-f]{{2}})/\1[0-9a-f]{{62}}")
+_BLOB = re.compile(rf"{BLOBS}([0-9a-f]{{2}})/\1[0-9a-f]{{62}}(-[0-9a-f]{{16}})?")
 
 
 class ObsoleteFiles(NamedTuple):
@@ -139,8 +143,7 @@ def delete_files(
     written the files and has not published them, so that they replace nothing.
 
     Raises:
-        BackupError: A replacement is missing, corrupt or unreadable, or another run needs a deleted blob.
-            `BackupError.file` is that file's name.
+        BackupError: A replacement is missing, corrupt or unreadable. `BackupError.file` is that file's name.
     """
     manifest_file = archive.store.stat(archive.manifest.file_name)
     published_at = manifest_file.time if manifest_file else 0.0
@@ -148,12 +151,14 @@ def delete_files(
     verified_after = MAX_TID  # the listed segments are intact from this tid on
     refusals = 0  # consecutive refusals for the current kind of file
     refusal: Refused | None = None
+    announcer = _BlobAnnouncer(archive)
+
+    def may_continue(_: File) -> bool:
+        return refusals < MAX_CONSECUTIVE_REFUSALS
 
     def verify_replacements(same_kind: Iterable[File]) -> Iterator[File]:
         nonlocal verified_after
-        for file in same_kind:
-            if refusals >= MAX_CONSECUTIVE_REFUSALS:
-                return
+        for file in takewhile(may_continue, same_kind):
             if not are_own and (after := _first_dependent_tid(file)) < verified_after:
                 verify(archive, [part for part in archive.manifest.parts if after < part.last <= verified_after])
                 verified_after = after
@@ -162,7 +167,7 @@ def delete_files(
     def delete(file: File) -> Refused | None:
         try:
             if are_own or not _may_be_in_use(archive, file, published_at):
-                remove(file.name)
+                announcer.remove(file.name)
         except Refused as error:
             return error
         return None
@@ -171,14 +176,17 @@ def delete_files(
         remaining, refusals, has_deleted = iter(same_kind), 0, False
         if (first := next(remaining, None)) is None:
             continue
-        with _track_deletions(archive) as remove, RequestWindow() as window:
-            deletions = window.map(delete, verify_replacements(chain([first], remaining)))
+        verified = verify_replacements(chain([first], remaining))
+        batches = announcer.announce_batches(verified) if kind == "blobs" else [verified]
+        with RequestWindow() as window:
+            deletions = chain.from_iterable(window.map(delete, takewhile(may_continue, each)) for each in batches)
             with count_items(f"deleting {kind}", "files", deletions) as results:
                 for _, error in results:
                     refusals, refusal = refusals + 1 if error else 0, refusal or error
                     has_deleted |= error is None
         if kind == "backlog" and refusals >= MAX_CONSECUTIVE_REFUSALS and not has_deleted:
             break  # the store keeps files of every age, so verifying the segments would be wasted
+    refusal = refusal or announcer.refusal
     if refusal is not None and not is_deletion_refused(archive):
         log.warning(
             "the store refused to delete obsolete backup files (%s). The backup is intact, and later runs try "
@@ -190,56 +198,42 @@ def delete_files(
             archive.publish(lambda old: replace(old, refused=time.time()))
 
 
-@contextmanager
-def _track_deletions(archive: Archive) -> Iterator[Callable[[str], None]]:
-    """Yield a thread-safe function that deletes a file. Then check the deleted blobs, also after an error."""
-    deleted, lock = ExternalSorter(len(blob_name(bytes(32)))), threading.Lock()
+class _BlobAnnouncer:
+    """Announces the deletion of blobs that the archive's current segments do not need."""
 
-    def remove(name: str) -> None:
-        is_refused = False  # after any other error, the file may be gone
+    def __init__(self, archive: Archive) -> None:
+        self._archive = archive
+        self._known_parts = set(archive.manifest.parts)
+        self._unconfirmed: list[str] = []  # the files of the current batch whose deletion may still arrive
+        #: The error of a read-only store, in which nothing can be announced.
+        self.refusal: Refused | None = None
+
+    def announce_batches(self, blobs: Iterator[File]) -> Iterator[Iterable[File]]:
+        """Yield batches of blobs that may be deleted. Finish all deletions of a batch before taking the next.
+
+        If the caller stops early, as after an error, the current batch stays announced.
+        """
         try:
-            archive.store.remove(name)
-        except Refused:
-            is_refused = True
-            raise
-        finally:
-            if not is_refused and _BLOB.fullmatch(name):
-                with lock:
-                    deleted.add(name.encode())
-                    deleted.spill_if_full()
+            while batch := list(islice(blobs, MAX_ANNOUNCED_BLOBS)):
+                yield from self._announce_batch(batch)
+        except Refused as error:
+            self.refusal = error
 
-    try:
-        yield remove
-    except Exception:  # an interrupt does not wait for the store
-        _check_deleted_blobs(archive, deleted)
-        raise
-    _check_deleted_blobs(archive, deleted)
+    def _announce_batch(self, batch: list[File]) -> Iterator[list[File]]:
+        archive, id_, names = self._archive, secrets.token_hex(8), [file.name for file in batch]
+        self._unconfirmed.clear()
+        archive.publish(lambda old: replace(old, deleting=announce(old.deleting, id_, names)))
+        # A run that has published a segment before the announcement has saved no spares, so its blobs must stay.
+        new_parts = set(archive.manifest.parts) - self._known_parts
+        saved = (blob_name(digest) for part in new_parts for digest in _blob_digests(archive, part))
+        unneeded = set(map(strip_spare_suffix, names)).difference(saved)
+        yield [file for file in batch if strip_spare_suffix(file.name) in unneeded]
+        archive.publish(lambda old: replace(old, deleting=withdraw(old.deleting, id_, self._unconfirmed)))
 
-
-def _check_deleted_blobs(archive: Archive, deleted: ExternalSorter) -> None:
-    """Raise Missing if another run has saved one of the `deleted` blobs between its check and its deletion.
-
-    A new manifest orders the two runs. The segments that precede that manifest are checked here. A run that
-    publishes a segment later finds the manifest, and checks its own blobs (`PendingUploads.require_protection`).
-    """
-    if not len(deleted):
-        return
-    known = set(archive.manifest.parts)
-    try:
-        archive.publish(lambda old: old)
-    finally:
-        new = set(archive.manifest.parts) - known
-        names = map(bytes.decode, deleted)
-        name: str | None = ""
-        for needed in map(blob_name, heapq.merge(*(_blob_digests(archive, part) for part in new))):
-            while name is not None and name < needed:
-                name = next(names, None)
-            if name == needed and archive.store.stat(needed) is None:
-                raise Missing(
-                    f"{archive.store.name}/{needed} was deleted as obsolete just after another run had saved it "
-                    "again",
-                    file=needed,
-                )
+    def remove(self, name: str) -> None:
+        """Delete a file, and remember it if a request to delete it may still arrive. Thread-safe."""
+        if self._archive.store.remove(name):
+            self._unconfirmed.append(name)
 
 
 def _first_dependent_tid(file: File) -> bytes:
@@ -400,9 +394,10 @@ def _obsolete_blobs(archive: Archive, protected: set[SegmentInfo], since: float)
         report_progress()
         if file.time >= since:
             continue
-        while name is not None and name < file.name:
+        usual_name = strip_spare_suffix(file.name)
+        while name is not None and name < usual_name:
             name = next(needed, None)
-        if name != file.name and _BLOB.fullmatch(file.name):
+        if name != usual_name and _BLOB.fullmatch(file.name):
             yield file
 
 

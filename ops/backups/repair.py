@@ -236,11 +236,18 @@ class FileCheck:
                 uses.spill_if_full()
 
     def _rewrite_blobs(self, cluster: Cluster, uses: Iterable[bytes], total: int) -> None:
-        """Upload each blob in the sorted `uses` again, from the first revision that the database still has."""
+        """Upload each blob in the sorted `uses` again, from a revision in the database or from a spare copy."""
 
         def rewrite(same: list[tuple[bytes, int, bytes, bytes]]) -> bool:
-            report_transfer(same[0][1])
-            return any(recopy_blob(self._archive, cluster, oid, tid, digest) for digest, _, tid, oid in same)
+            digest, size, _, _ = same[0]
+            report_transfer(size)
+            if any(recopy_blob(self._archive, cluster, oid, tid, digest) for _, _, tid, oid in same):
+                return True
+            try:
+                self._archive.copy_blob(digest, blob_name(digest))
+            except DAMAGE_ERRORS:
+                return False
+            return True
 
         blobs = (list(same) for _, same in groupby(map(_BLOB_USE.unpack, uses), key=itemgetter(0)))
         with RequestWindow() as window, track_items("repairing", "blobs", total) as advance:

@@ -116,18 +116,20 @@ class Store(Protocol):
     def files(self, prefix: str) -> Iterator[File]:
         """List the files whose names start with `prefix`, sorted by name whatever order the store uses.
 
-        `prefix` is a directory with its "/", or the start of names at the top level. The result can include
+        `prefix` is a directory with its "/", or the start of names in one directory. The result can include
         foreign files and zero-byte directory markers. A listing can be stale: use `stat` to confirm a loss.
         """
 
     def names(self) -> Iterable[str]:
         """Return the names of all files and directories at the top level."""
 
-    def remove(self, name: str) -> None:
+    def remove(self, name: str) -> bool:
         """Delete the file if it exists. Raises Refused if the store does not allow that.
 
         Unlike other requests, a deletion does not wait for an outage to end, because the file may be needed again
         by then. After Unavailable, check that before trying again.
+
+        Returns True if an earlier attempt had an unknown outcome, and so may still arrive at the store.
         """
 
     def remove_partial_files(self) -> None:

@@ -8,7 +8,7 @@ import hashlib
 import json
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from itertools import pairwise, product
 from threading import Event
 
@@ -22,6 +22,7 @@ from raftstorage.ops.backups.job import start_backup_job
 from raftstorage.ops.backups.prune import Retention, prune
 from raftstorage.ops.backups.verify import verify
 from raftstorage.ops.backups.writer import back_up
+from raftstorage.proto.stores import retries
 from ZODB.blob import Blob
 
 from tests.support.mock_bucket import Bucket, serve_bucket
@@ -174,7 +175,14 @@ class BlobRace:
     The old job stalls at `stall`. The successor publishes either during the stall, or after the old job has ended.
     """
 
-    STALLS = ("before the check", "after the check", "before the deletion", "lost response", "after the deletion")
+    STALLS = (
+        "before the check",
+        "after the check",
+        "before the deletion",
+        "lost response",
+        "death",
+        "after the deletion",
+    )
 
     def __init__(self, db, clock, data, stall, seconds, publishes_late):
         self.db, self.clock, self.data = db, clock, data
@@ -215,18 +223,21 @@ class BlobRace:
             return file
 
         def stalled_remove(name):
-            self.stall_at(name, "before the deletion", "lost response")
+            self.stall_at(name, "before the deletion", "lost response", "death")
             remove(name)
             self.was_deleted |= name == self.name
             self.stall_at(name, "after the deletion")
             if (name, self.stall) == (self.name, "lost response"):
                 raise Unavailable("a mock timeout")
+            if (name, self.stall) == (self.name, "death"):
+                raise SystemExit
 
         store = open_store(LOCATION)
         stat, remove, store.stat, store.remove = store.stat, store.remove, stalled_stat, stalled_remove
         cluster, keep = self.db.storage.cluster, Retention(days=100)
         with self.pool:
-            start_backup_job(Archive(store), cluster, keep=keep, require_existing=False).run()
+            with suppress(SystemExit):
+                start_backup_job(Archive(store), cluster, keep=keep, require_existing=False).run()
             self.has_old_job_ended.set()
             self.successor.result()
 
@@ -235,7 +246,7 @@ def test_a_stalled_job_leaves_every_blob_of_its_successor(number, rng, tmp_path,
     clock, bucket, saved = SimulatedTime(monkeypatch, "2023-01-01"), Bucket(), {}
     cases = list(product(BlobRace.STALLS, (0, HOUR), (False, True)))
     if not pytestconfig.getoption("thorough"):  # one case for each protection
-        cases = [("after the check", HOUR, False), ("lost response", 0, False)]
+        cases = [("after the check", HOUR, False), ("lost response", 0, False), ("death", 0, False)]
         cases += [("before the deletion", HOUR, False), ("before the deletion", 0, True)]
     rng.shuffle(cases)
     with serve_bucket(bucket) as environment, open_database(f"embedded:{tmp_path}/data") as db:
@@ -250,7 +261,47 @@ def test_a_stalled_job_leaves_every_blob_of_its_successor(number, rng, tmp_path,
             clock.set(time.time() + 7 * HOUR)
             race.run()
             saved[race.name] = race.data
-            assert saved.items() <= {name: data for name, (data, _) in bucket.files.items()}.items(), case
+            assert saved.items() <= {(name.split("-")[0], data) for name, (data, _) in bucket.files.items()}, case
             is_avoidable = race.stall == "before the check" or (race.stall == "after the check" and race.seconds)
             assert race.was_deleted == (not is_avoidable), case
         assert verify(Archive(open_store(LOCATION))) == []
+
+
+class DelayingBucket(Bucket):
+    """A mock bucket whose gateway answers some deletions with a timeout, and delivers them later."""
+
+    def __init__(self, rng):
+        super().__init__()
+        self.rng, self.delayed = rng, []
+
+    def _delete(self, name):
+        if name.startswith("blobs/") and name not in self.delayed and self.rng.random() < 0.7:
+            self.delayed.append(name)
+            return 504, b"", ""
+        return super()._delete(name)
+
+
+def test_late_deletions_cost_no_blob(number, rng, tmp_path, monkeypatch):
+    """A few contents are saved, become obsolete and return. The oracle is the content that the database has."""
+    monkeypatch.setattr(retries, "MIN_BACKOFF_SECONDS", 0.001)
+    clock, bucket, hits = SimulatedTime(monkeypatch, "2023-01-01"), DelayingBucket(rng), 0
+    with serve_bucket(bucket) as environment, open_database(f"embedded:{tmp_path}/data") as db:
+        for name, value in environment.items():
+            monkeypatch.setenv(name, value)
+        archive = Archive(open_store(LOCATION))
+        for _ in range(300):
+            clock.set(time.time() + 2 * DAY)
+            with db.transaction() as connection, connection.root().setdefault("logo", Blob()).open("w") as file:
+                file.write(data := b"logo %d" % rng.randrange(6))
+            back_up(archive, db.storage.cluster)
+            digest = hashlib.sha256(data)
+            for name in [each for each in bucket.delayed if digest.hexdigest() in each]:
+                hits += name in bucket.files
+                bucket.delayed.remove(name)
+                bucket.remove(name)
+            assert b"".join(archive.stream_blob(digest.digest())) == data
+            start_backup_job(archive, db.storage.cluster, keep=Retention(days=1), require_existing=True).run()
+            assert verify(archive) == []
+            if hits >= 4:
+                break
+    assert hits >= 4

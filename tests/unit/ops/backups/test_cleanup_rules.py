@@ -1,11 +1,10 @@
 """Which files a cleanup deletes, and what it verifies first. The backups have no database."""
 
 import os
-from contextlib import nullcontext
-from hashlib import sha256
 from unittest.mock import Mock
 
 import pytest
+from raftstorage.client.backup.announcements import announce, is_announced, withdraw
 from raftstorage.client.backup.archive import Archive
 from raftstorage.client.backup.manifest import blob_name, manifest_name
 from raftstorage.client.backup.segment import Revision
@@ -231,23 +230,51 @@ def test_a_dry_run_counts_the_obsolete_files(tmp_path):
     assert prune.preview(archive, prune.Retention(days=1))[-2:] == (2, sum(each.size for each in files))
 
 
-@pytest.mark.parametrize("is_stored", [False, True])
-@pytest.mark.parametrize("order", ["earlier", "deleted", "later"])
-def test_a_deletion_is_blamed_only_for_its_own_blob_and_only_if_that_is_missing(tmp_path, order, is_stored):
-    """Another run publishes a blob during the deletion. `order` compares the names of the two blobs."""
-
-    def remove_and_publish(name):
-        other.store.remove(name)
-        blob = store_blob(other, contents[order])
-        update_manifest(other, parts=[write_items(other, 0, 1, [1, Revision(Z64, b"root", blob=blob)])])
-        if not is_stored:
-            other.store.remove(blob_name(blob.digest))
-
-    ordered = sorted([b"a", b"b", b"c"], key=lambda data: sha256(data).digest())
-    contents = dict(zip(["earlier", "deleted", "later"], ordered, strict=True))
+def test_a_blob_that_was_published_before_the_announcement_stays(tmp_path):
+    """The blob keeps its old time, as in write-once storage, so only the new segment protects it."""
     archive = make_archive(tmp_path)
-    set_time(archive, blob_name(store_blob(archive, contents["deleted"]).digest), 0)
-    other, archive.store.remove = Archive(DirectoryStore(tmp_path)), remove_and_publish
-    with pytest.raises(Missing, match="saved it again") if order == "deleted" and not is_stored else nullcontext():
-        delete_files(archive, find_obsolete_files(archive, NOW, with_blobs=True))
-    assert archive.manifest.parts
+    blob = store_blob(archive, b"logo")
+    set_time(archive, blob_name(blob.digest), 0)
+    obsolete, other = find_obsolete_files(archive, NOW, with_blobs=True), Archive(DirectoryStore(tmp_path))
+    update_manifest(other, parts=[write_items(other, 0, 1, [1, Revision(Z64, b"root", blob=blob)])])
+    delete_files(archive, obsolete)
+    assert b"".join(archive.stream_blob(blob.digest)) == b"logo"
+    assert not archive.manifest.deleting
+
+
+def test_a_spare_copy_stays_exactly_as_long_as_its_blob_is_needed(tmp_path, monkeypatch):
+    monkeypatch.setattr(cleanup, "MAX_ANNOUNCED_BLOBS", 1)
+    archive = make_archive(tmp_path)
+    needed, unneeded = (store_blob(archive, data) for data in (b"a", b"b"))
+    digests = needed.digest, unneeded.digest
+    part = write_items(archive, 0, 1, [1, Revision(Z64, b"root", blob=needed)])
+    update_manifest(archive, parts=[part], deleting=announce({}, "dead", map(blob_name, digests)))
+    archive.save_spares(archive.manifest, 2 * digests)
+    assert len([set_time(archive, file.name, 0) for file in archive.store.files("blobs/")]) == 4
+    delete_files(archive, find_obsolete_files(archive, NOW, with_blobs=True))
+    assert [(tmp_path / file.name).read_bytes() for file in archive.store.files("blobs/")] == [b"a", b"a"]
+
+
+def test_a_read_continues_in_the_spare_if_the_blob_disappears(tmp_path):
+    def mock_stream(name):
+        if name == blob_name(blob.digest):
+            yield b"abc"
+            raise Missing(name)
+        yield from (b"ab", b"cd", b"ef")
+
+    archive = make_archive(tmp_path)
+    blob = store_blob(archive, b"abcdef")
+    archive.copy_blob(blob.digest, f"{blob_name(blob.digest)}-{'0' * 16}")
+    archive.store.stream = mock_stream
+    assert b"".join(archive.stream_blob(blob.digest)) == b"abcdef"
+
+
+def test_interrupted_prunes_stay_announced_in_a_manifest_of_bounded_size(tmp_path, rng):
+    archive, announcements, names = make_archive(tmp_path), {}, []
+    for number in range(100):  # about half of all bits get set, which compresses worst
+        names += (batch := [blob_name(rng.randbytes(32)) for _ in range(cleanup.MAX_ANNOUNCED_BLOBS)])
+        announcements = announce(announcements, str(number), batch)
+    update_manifest(archive, deleting=withdraw(announce(announcements, "finished", names[:500]), "finished", []))
+    manifest = Archive(DirectoryStore(tmp_path)).manifest
+    assert all(is_announced(manifest.deleting, name) for name in names)
+    assert archive.store.stat(manifest.file_name).size < 16_000

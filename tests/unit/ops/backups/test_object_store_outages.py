@@ -78,7 +78,7 @@ def test_every_request_outlasts_an_outage(rapid_short_retries, s3, store, fault,
         (lambda: store.create("created", b"new"), None),
         (lambda: write(store, "written", b"new"), "written"),
         (lambda: move_in(store, "moved"), None),
-        (lambda: store.remove("folder/old"), None),
+        (lambda: store.remove("folder/old"), fault not in (FAULTS["503"], FAULTS["429"])),  # may arrive late
     ]:
         remaining = fail_requests(s3, fault, OUTAGE_REQUESTS, *matches)
         assert (request(), remaining) == (result, [])

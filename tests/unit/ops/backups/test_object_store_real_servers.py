@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import json
 import os
 import signal
@@ -15,7 +16,9 @@ from raftstorage.client import Blob
 from raftstorage.client import open as open_database
 from raftstorage.client.backup.archive import Archive
 from raftstorage.client.backup.locations import open_store
+from raftstorage.client.backup.manifest import blob_name
 from raftstorage.client.backup.stores import Exists, Missing
+from raftstorage.ops.backups.cleanup import ObsoleteFiles, delete_files
 from raftstorage.ops.cli import app
 from raftstorage.proto.stores import bucket as object_store
 from typer.testing import CliRunner
@@ -148,3 +151,33 @@ def test_offload_read_sweep_and_verify(location, tmp_path, rng, monkeypatch):
     assert "checked 1 blob (" in run("blobs", "verify", location, "--cluster", source, "--read")
     with open_database(source, blob_dir=tmp_path / "empty") as db, db.transaction() as connection:
         assert Path(connection.root["kept"].committed()).read_bytes() == data
+
+
+@pytest.mark.parametrize("is_encrypted", [False, True])
+def test_a_prune_that_stalls_and_dies_costs_no_blob(location, tmp_path, request, is_encrypted):
+    def stall_delete_and_die(name):
+        commit(source, tmp_path, logo=Blob(b"the logo"))
+        run("backup", location, "--cluster", source)
+        store.remove(name)
+        raise SystemExit
+
+    if is_encrypted:
+        request.getfixturevalue("key_file")
+    source, location = f"embedded:{tmp_path}/data", f"{location}-{is_encrypted}"
+    commit(source, tmp_path, day=1)
+    run("backup", location, "--cluster", source)
+    store, pruning = open_store(location), Archive(open_store(location))
+    name = blob_name(pruning.blob_digest(hashlib.sha256(b"the logo").digest()))
+    store.create(name, b"the logo")
+    pruning.publish(lambda old: old)  # a prune deletes only files that are older than its manifest
+    pruning.store.remove = stall_delete_and_die
+    with pytest.raises(SystemExit):
+        delete_files(pruning, ObsoleteFiles(blobs=[store.stat(name)]))
+    assert store.stat(name) is None
+    run("backup", "verify", location)
+
+    commit(source, tmp_path, logo=None)
+    with open_database(source) as db:
+        db.pack(time.time())
+    run("backup", location, "--cluster", source)
+    assert b"".join(store.stream(name)) == b"the logo", "older releases know only the usual name"
