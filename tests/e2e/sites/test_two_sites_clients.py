@@ -388,7 +388,7 @@ def test_only_the_primary_site_answers_a_linearizable_read(sites: Sites, role: s
     sites.change_back()
     if role == "secondary":
         Replicator(sites.first_cluster, sites.second_cluster, sites.first.addresses).begin()
-    strict.cluster.wait_timeout = 0.5
+    strict.cluster.wait_timeout = lenient.cluster.wait_timeout = 0.5
     with pytest.raises(ClientDisconnected):
         strict.sync()
     with closing(ClientStorage(sites.second.addresses, consistency="linearizable")) as local:
@@ -401,3 +401,27 @@ def test_only_the_primary_site_answers_a_linearizable_read(sites: Sites, role: s
         sites.first.link.reconnect()
         waiting.result()
     assert not sites.is_at_second(strict)
+
+
+def test_latest_waits_once_for_the_primary_site_and_warns(sites, monkeypatch, caplog, wait_for):
+    """The client cannot reach the promoted site for many times the query's timeout."""
+    monkeypatch.setattr("raftstorage.client.cluster.snapshots.latest_tid.QUERY_TIMEOUT_SECONDS", 0.1)
+    monkeypatch.setattr("raftstorage.client.cluster.streams.replicas.NO_LEADER_WARNING_SECONDS", 1.0)
+    sites.change()
+    storage = sites.storage(consistency="latest")
+    for _ in range(20):  # opens a direct stream
+        storage.sync()
+    sites.first.link.cut()
+    sites.change_back()
+    storage.cluster.wait_timeout = 0.5
+    assert not storage.cluster.deliver_latest(30), "the fenced site has answered"
+    wait_for(lambda: "this site is not the primary" in caplog.text, "the warning")
+    with monkeypatch.context() as patch:
+        patch.setattr(
+            "raftstorage.client.cluster.snapshots.latest_tid.Waiter", lambda: pytest.fail("a second wait")
+        )
+        assert not storage.cluster.deliver_latest(30)
+    with closing(ClientStorage(sites.second.addresses, consistency="latest")) as local:
+        assert local.cluster.deliver_latest(30), "a client with one site has chosen that site"
+    sites.first.link.reconnect()
+    wait_for(lambda: storage.cluster.deliver_latest(30), "the primary site to answer")
