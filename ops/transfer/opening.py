@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from contextlib import AbstractContextManager, ExitStack, suppress
 from pathlib import Path
+from typing import Any
 
 from raftstorage.client.backup.storage import SCHEME
 from raftstorage.ops.output.errors import CommandError
@@ -42,6 +43,9 @@ def open_source(text: str, blob_dir: Path | None = None, wait_timeout: float | N
             return FileEndpoint(path, blob_dir)
     with ExitStack() as stack:
         kind = identify_storage(open_storage(text, wait_timeout, Usage()))
+        for layer in kind.list_layers():
+            if layer.family is Family.RELSTORAGE:
+                _disable_idle_timeout(layer.inner)
         endpoint = stack.enter_context((ClientEndpoint if kind.is_plain(Family.CLUSTER) else Endpoint)(text, kind))
         if not IStorageIteration.providedBy(kind.storage):
             raise CommandError(f"cannot copy from {endpoint.name}: the storage has no iterator", 2)
@@ -58,6 +62,21 @@ def open_source(text: str, blob_dir: Path | None = None, wait_timeout: float | N
             endpoint.receipt_file = ReceiptFile(path, settings=settings, is_data_file=False)
         stack.pop_all()
     return endpoint
+
+
+def _disable_idle_timeout(relstorage: Any) -> None:
+    """Exempt this storage's read transactions from PostgreSQL's `idle_in_transaction_session_timeout`.
+
+    The source waits whenever the import reads or writes the copy. Its transaction cannot end meanwhile: without
+    history, only that transaction's snapshot still has the revisions that a running application overwrites.
+    """
+
+    def disable(cursor: Any, restart: bool = False) -> None:
+        cursor.execute("SET LOCAL idle_in_transaction_session_timeout = 0")
+
+    if type(relstorage._adapter).__name__ == "PostgreSQLAdapter":
+        relstorage._adapter.connmanager.add_on_load_opened(disable)
+        relstorage._load_connection.drop()  # so that it opens again with the setting
 
 
 def open_target(
