@@ -11,7 +11,7 @@ from concurrent.futures import ThreadPoolExecutor
 from urllib.parse import quote
 
 from raftstorage.ops.drills.kubernetes_api import KubeApi, Object
-from raftstorage.ops.drills.target import RECOVERY_TIMEOUT_SECONDS, Fault
+from raftstorage.ops.drills.target import Fault, RecoveryTimer
 from raftstorage.ops.output.errors import CommandError
 
 _TARGET = re.compile(r"kubernetes:([a-z0-9][a-z0-9-]*)/([a-z0-9][a-z0-9.-]*)(?:/([A-Za-z0-9][\w.-]*))?", re.ASCII)
@@ -134,13 +134,16 @@ class Release:
 
     def heal(self, fault: Fault, names: Sequence[str]) -> None:
         """Wait until Kubernetes has restarted the nodes and they are ready."""
-        deadline = time.monotonic() + RECOVERY_TIMEOUT_SECONDS
+        timer = RecoveryTimer(self)
         for name in names:
             while not _has_recovered(pod := self._api.find(self._pod_path(name)), self._victims[name], fault):
                 if pod is not None and (_is_missing_claim(pod) or _is_backing_off(pod)):
                     self._delete_stuck_pod(pod)
-                if time.monotonic() > deadline:
-                    raise CommandError(f"pod {name} is not ready {RECOVERY_TIMEOUT_SECONDS:.0f} s after the fault")
+                if timer.has_expired():
+                    raise CommandError(
+                        f"pod {name} is not ready, and no copy of the data has advanced for "
+                        f"{timer.timeout:.0f} s. Check the pod's events and its log"
+                    )
                 time.sleep(_POLL_SECONDS)
 
     def _delete_stuck_pod(self, pod: Object) -> None:

@@ -1,12 +1,13 @@
 """A drill's reader process: reads the writers' objects at a steady rate, and reports inconsistent reads.
 
-Usage: `python -m raftstorage.ops.drills.reader ADDRESSES NUMBER WAIT_TIMEOUT [CONSISTENCY]`
+Usage: `python -m raftstorage.ops.drills.reader ADDRESSES NUMBER WAIT_TIMEOUT CONSISTENCY FINAL_PAUSE_SECONDS`
 
 The reader exits when its standard input is closed. It prints one JSON event per line:
 
 - `ready`: the reader has connected.
-- `read`: `count` transactions finished since the last such event. With CONSISTENCY, `reads` lists the start time,
-  end time and observed commit counts of each transaction, and whether "latest" fell back to the last known state.
+- `read`: `count` transactions finished since the last such event. Unless CONSISTENCY is empty, `reads` lists the
+  start time, end time and observed commit counts of each transaction, and whether "latest" fell back to the last
+  known state.
 - `retry`: a transaction failed with a transient `error`.
 - `wrong`: a read was inconsistent, as described in `what`.
 
@@ -25,7 +26,7 @@ from typing import Any
 
 from prometheus_client import CollectorRegistry
 from raftstorage.ops.drills.objects import ROOT_KEY
-from raftstorage.ops.drills.writer import CACHE_BYTES, emit_event, open_storage, watch_input
+from raftstorage.ops.drills.writer import CACHE_BYTES, emit_event, generate_pauses, open_storage, watch_input
 from transaction.interfaces import TransientError
 
 PAUSE_SECONDS = 0.02
@@ -36,7 +37,7 @@ _STORAGE_NAME = "drill reader"
 _FALLBACK_METRIC = "raftstorage_client_barrier_fallbacks_total"
 
 
-def main(addresses: str, number: int, wait_timeout: float, consistency: str = "") -> None:
+def main(addresses: str, number: int, wait_timeout: float, consistency: str, final_pause: float) -> None:
     import ZODB
 
     stop, registry = watch_input(), CollectorRegistry()
@@ -57,11 +58,11 @@ def main(addresses: str, number: int, wait_timeout: float, consistency: str = ""
     )
     with contextlib.closing(ZODB.DB(storage)) as db:
         emit_event(event="ready")
-        _read_loop(db, stop, count_fallbacks, record_reads=bool(consistency))
+        _read_loop(db, stop, final_pause, count_fallbacks, record_reads=bool(consistency))
 
 
 def _read_loop(
-    db: Any, stop: threading.Event, count_fallbacks: Callable[[], float], *, record_reads: bool
+    db: Any, stop: threading.Event, final_pause: float, count_fallbacks: Callable[[], float], *, record_reads: bool
 ) -> None:
     newest: dict[str, int] = {}
     done, reported_at = 0, time.monotonic()
@@ -72,7 +73,8 @@ def _read_loop(
     def report_reads() -> None:
         emit_event(event="read", count=done, **({"reads": steps} if record_reads else {}))
 
-    while not stop.wait(PAUSE_SECONDS):
+    pauses = generate_pauses(PAUSE_SECONDS, final_pause)
+    while not stop.wait(next(pauses)):
         begun = time.monotonic()
         try:
             began_in = feed.epoch
@@ -108,4 +110,4 @@ def _check_slots(connection: Any, newest: dict[str, int]) -> None:
 
 
 if __name__ == "__main__":
-    main(sys.argv[1], int(sys.argv[2]), float(sys.argv[3]), *sys.argv[4:])
+    main(sys.argv[1], int(sys.argv[2]), float(sys.argv[3]), sys.argv[4], float(sys.argv[5]))

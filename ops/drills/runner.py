@@ -21,7 +21,14 @@ from raftstorage.ops.drills.local import FaultInjectionCluster, FaultInjectionSi
 from raftstorage.ops.drills.preconditions import verify_nodes, wait_until_ready
 from raftstorage.ops.drills.results import FaultRecord, Limits, Outcome, identify_cluster
 from raftstorage.ops.drills.scenarios import Drill
-from raftstorage.ops.drills.session import LIGHT_LOAD_PAUSE_SECONDS, DrillSession, Load, Period, ProgressCallback
+from raftstorage.ops.drills.session import (
+    LIGHT_LOAD_PAUSE_SECONDS,
+    LONG_DRILL_PAUSE_SECONDS,
+    DrillSession,
+    Load,
+    Period,
+    ProgressCallback,
+)
 from raftstorage.ops.drills.target import DrillTarget, Fault, transfer_leadership, wait_until_healthy
 from raftstorage.ops.drills.workload import (
     describe_writes,
@@ -183,7 +190,7 @@ def run_on_release(
     if prompt is not None and prompt(f"Type the release's name, {name}, to continue: ") != name:
         raise CommandError("not confirmed; nothing was done")
     if drill.fault is Fault.LOSE_DISK:  # verifying and copying a large database takes a long time
-        load = replace(load, pause_seconds=LIGHT_LOAD_PAUSE_SECONDS)
+        load = replace(load, pause_seconds=LIGHT_LOAD_PAUSE_SECONDS, final_pause_seconds=LONG_DRILL_PAUSE_SECONDS)
     return run(drill, release, load, limits, log)
 
 

@@ -25,6 +25,9 @@ from raftstorage.ops.output.errors import CommandError
 
 #: The pause between a writer's commits in a drill that may run for a long time on a production cluster.
 LIGHT_LOAD_PAUSE_SECONDS = 0.05
+#: The final pause of all clients in a drill that may run for a day. A session remembers every commit and read, and
+#: this rate keeps 23 hours of them within the memory limit of the chart's pod.
+LONG_DRILL_PAUSE_SECONDS = 1.0
 
 OperationT = TypeVar("OperationT", bound=Operation)
 ProgressCallback = Callable[[str], None]
@@ -38,6 +41,7 @@ class Load:
         seconds_between: The minimum interval between faults.
         wait_timeout: How long a client waits for a node.
         pause_seconds: The pause between a writer's commits.
+        final_pause_seconds: The pause to which all clients slow down during the first hour, or 0.
     """
 
     writers: int = 4
@@ -45,6 +49,7 @@ class Load:
     seconds_between: float = 3.0
     wait_timeout: float = 30.0
     pause_seconds: float = 0.0
+    final_pause_seconds: float = 0.0
 
 
 @dataclass(slots=True)
@@ -133,10 +138,11 @@ class DrillSession:
         load = self.load
         logs = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="raftstorage-drill-")))
         given = self._addresses, load.wait_timeout, logs
-        self.writers = stack.enter_context(Writers(load.writers, *given, str(load.pause_seconds)))
+        pauses = str(load.pause_seconds), str(load.final_pause_seconds)
+        self.writers = stack.enter_context(Writers(load.writers, *given, *pauses))
         self._groups.append(self.writers)
         for mode, count in (("snapshot", load.readers), ("linearizable", 1), ("latest", 1)):
-            self._readers[mode] = stack.enter_context(Readers(count, *given, mode))
+            self._readers[mode] = stack.enter_context(Readers(count, *given, mode, load.final_pause_seconds))
             self._groups.append(self._readers[mode])
         for group in self._groups:
             group.wait_ready()

@@ -8,7 +8,7 @@ from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
-from raftstorage.node.diagnostics.status import NodeStatus, has_quorum, leader_of
+from raftstorage.node.diagnostics.status import NodeStatus, has_quorum, leader_of, list_replies
 from raftstorage.ops.admin.leader import call_leader
 from raftstorage.ops.admin.polling import StatusClient
 from raftstorage.ops.output.errors import CommandError
@@ -17,6 +17,9 @@ from raftstorage.proto.util.text import format_count
 
 #: The timeout for a cluster to recover, or for a pack to finish. A node may need a full copy of the data.
 RECOVERY_TIMEOUT_SECONDS = 300.0
+#: The slowest expected rate at which nodes check a Raft snapshot before and after its transfer.
+MIN_CHECK_BYTES_PER_SECOND = 8 << 20
+_COPY_POLL_SECONDS = 10.0
 _POLL_SECONDS = 0.2
 _STATUS_TIMEOUT_SECONDS = 1.0
 _TRANSFER_TIMEOUT_SECONDS = 30.0
@@ -135,6 +138,33 @@ def _node_problems(
         yield f"{name} is not a member"
     elif (reply.term, reply.leader_id) != (leader.term, leader.node_id):
         yield f"{name} does not follow the leader"
+
+
+class RecoveryTimer:
+    """The timeout for nodes to recover, which starts again whenever a node has received more of a Raft snapshot.
+
+    Nodes report no progress while they check a snapshot, so the timeout also grows with the database's size.
+    """
+
+    def __init__(self, site: DrillTarget) -> None:
+        self.timeout = RECOVERY_TIMEOUT_SECONDS
+        self._site = site
+        self._advanced_at = self._polled_at = time.monotonic()
+        self._received: dict[int, int] = {}  # bytes by node id
+
+    def has_expired(self) -> bool:
+        now = time.monotonic()
+        if now - self._polled_at >= _COPY_POLL_SECONDS:
+            self._polled_at = now
+            with StatusClient(list(self._site.nodes().values())) as client:
+                replies = list_replies(client.query(_STATUS_TIMEOUT_SECONDS))
+            for reply in replies:
+                size = max(reply.database_bytes, reply.snapshot.total_bytes)
+                self.timeout = max(self.timeout, RECOVERY_TIMEOUT_SECONDS + size / MIN_CHECK_BYTES_PER_SECOND)
+                if reply.snapshot.bytes > self._received.get(reply.node_id, 0):
+                    self._advanced_at = now
+                self._received[reply.node_id] = reply.snapshot.bytes
+        return now - self._advanced_at > self.timeout
 
 
 def wait_until_healthy(

@@ -205,13 +205,21 @@ class Readers(Writers):
     role = "reader"
     module = "raftstorage.ops.drills.reader"
 
-    def __init__(self, count: int, addresses: str, wait_timeout: float, logs: Path, consistency: str = "") -> None:
+    def __init__(
+        self,
+        count: int,
+        addresses: str,
+        wait_timeout: float,
+        logs: Path,
+        consistency: str = "",
+        final_pause: float = 0.0,
+    ) -> None:
         self.reads = 0
         self.wrong_reads: list[str] = []
         self.recorded_reads: list[Read] = []
         if consistency:
             self.role = f"{consistency} reader"
-        super().__init__(count, addresses, wait_timeout, logs, consistency)
+        super().__init__(count, addresses, wait_timeout, logs, consistency, str(final_pause))
 
     def handle_event(self, number: int, event: dict[str, Any]) -> None:
         if event["event"] == "wrong":

@@ -1,6 +1,7 @@
 """A drill's writer process: commits one unique id per transaction, and reports each acknowledged commit.
 
-Usage: `python -m raftstorage.ops.drills.writer ADDRESSES NUMBER WAIT_TIMEOUT [PAUSE_SECONDS]`
+Usage:
+`python -m raftstorage.ops.drills.writer ADDRESSES NUMBER WAIT_TIMEOUT [PAUSE_SECONDS [FINAL_PAUSE_SECONDS]]`
 
 The writer exits when its standard input is closed. It prints one JSON event per line:
 
@@ -21,6 +22,7 @@ import sys
 import threading
 import time
 import uuid
+from collections.abc import Iterator
 from typing import Any
 
 import transaction
@@ -34,6 +36,8 @@ MARK_PREFIX = "raftstorage-drill:"
 CACHE_BYTES = 8 << 20
 #: A writer creates one garbage object per this many commits.
 DRAFT_EVERY = 10
+#: The time in which a client's pause grows to its final value.
+SLOWDOWN_SECONDS = 3600.0
 
 
 def emit_event(**event: Any) -> None:
@@ -58,7 +62,14 @@ def watch_input() -> threading.Event:
     return stop
 
 
-def main(addresses: str, number: int, wait_timeout: float, pause_seconds: float = 0.0) -> None:
+def generate_pauses(first: float, final: float) -> Iterator[float]:
+    """Yield the seconds between a client's transactions. They grow from `first` to `final`, if that is larger."""
+    begun = time.monotonic()
+    while True:
+        yield max(first, final * min(1.0, (time.monotonic() - begun) / SLOWDOWN_SECONDS))
+
+
+def main(addresses: str, number: int, wait_timeout: float, pause: float = 0.0, final_pause: float = 0.0) -> None:
     import ZODB
 
     stop = watch_input()
@@ -69,16 +80,16 @@ def main(addresses: str, number: int, wait_timeout: float, pause_seconds: float 
         manager = transaction.TransactionManager(explicit=True)
         manager.begin()
         with contextlib.closing(db.open(manager)) as connection:
-            _commit_marks(connection, number, stop, pause_seconds)
+            _commit_marks(connection, number, stop, generate_pauses(pause, final_pause))
 
 
-def _commit_marks(connection: Any, number: int, stop: threading.Event, pause_seconds: float) -> None:
+def _commit_marks(connection: Any, number: int, stop: threading.Event, pauses: Iterator[float]) -> None:
     manager = connection.transaction_manager
     slot = connection.root()[ROOT_KEY][slot_name(number)]
     slot.count  # noqa: B018 - load the slot now, so that only commits are timed
     manager.abort()
     emit_event(event="ready")
-    while not stop.wait(pause_seconds):
+    while not stop.wait(next(pauses)):
         uid = uuid.uuid4().hex
         begun = time.monotonic()
         while True:

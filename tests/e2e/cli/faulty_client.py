@@ -62,5 +62,5 @@ if __name__ == "__main__":
         workload.spawn_module = lambda *args, **options: child.spawn_module(__spec__.name, name, *args, **options)
         app()
     else:
-        plant(name, sys.argv[-1])
+        plant(name, sys.argv[-2])
         runpy.run_module(sys.argv.pop(1), run_name="__main__")

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import nullcontext
+from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
@@ -10,6 +12,7 @@ from raftstorage.ops.drills.kubernetes import Release
 from raftstorage.ops.drills.kubernetes_api import KubeApi, Object
 from raftstorage.ops.drills.target import Fault
 from raftstorage.ops.output.errors import CommandError
+from raftstorage.proto import admin_pb2 as pb
 
 SCHEDULER = 'persistentvolumeclaim "data-demo-0" not found'
 
@@ -97,6 +100,30 @@ def test_pod_with_a_missing_claim_is_deleted_again() -> None:
     api = Fake(RUNNING, KILLED, pod("old", "b", ready=True), pending, pod("newer", "c", ready=True))
     api.run(Fault.LOSE_DISK)
     assert api.deleted == [("data-demo-0", ""), ("demo-0", "old"), ("demo-0", "new")]
+
+
+@pytest.mark.parametrize(
+    ("gib", "copy_minutes", "passes"),
+    [(1, 58, True), (1, 30, False), (1, 0, False), (20, 30, True)],
+    ids=["a slow copy", "a stalled copy", "no copy", "a long check of a large copy"],
+)
+def test_the_drill_waits_while_the_copy_advances(monkeypatch, gib, copy_minutes, passes):
+    """The new pod is ready after an hour. The clock and the nodes' status are mocks."""
+
+    def query(timeout):
+        copy = pb.Transfer(bytes=min(len(minutes), copy_minutes), total_bytes=gib << 30)
+        return [SimpleNamespace(reply=pb.StatusReply(node_id=4, snapshot=copy))]
+
+    minutes = []
+    clock = SimpleNamespace(monotonic=lambda: 60 * len(minutes), sleep=minutes.append)
+    for module in ("kubernetes", "target"):
+        monkeypatch.setattr(f"raftstorage.ops.drills.{module}.time", clock)
+    client = nullcontext(SimpleNamespace(query=query))
+    monkeypatch.setattr("raftstorage.ops.drills.target.StatusClient", lambda _: client)
+    api = Fake(RUNNING, KILLED, *60 * [pod("new", "b")], pod("new", "b", ready=True))
+    with nullcontext() if passes else pytest.raises(CommandError, match="is not ready"):
+        api.run(Fault.LOSE_DISK)
+    assert (len(minutes) >= 60) == passes
 
 
 class RejectingFake(Fake):
