@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import json
 import os
+import re
 import signal
 import subprocess
+import time
 from contextlib import closing, suppress
 
 import pytest
@@ -17,6 +19,7 @@ from raftstorage.ops.local import free_ports
 from raftstorage.proto import SOFTWARE_VERSION
 from typer.testing import CliRunner
 
+from tests.campaigns.systemd.manual import DRILLS
 from tests.support.commands import COMMAND, ROOT, ForkedProcess, install_forking_command, run_command, run_python
 from tests.support.manual import read_blocks
 from tests.support.polling import wait_for
@@ -84,6 +87,22 @@ def test_a_killed_leader_with_tls_and_a_named_database(start_cluster, start_watc
     assert f"{cluster.cluster_id} at {location}, version {SOFTWARE_VERSION}" in page.read_text()
     assert list_root_keys(location, tls=tls) == []
     assert not any(cluster.status(leader).last_tid), "the default database must stay empty"
+
+
+def test_the_printed_rehearsal_fails_if_no_node_takes_over(start_cluster, start_watch):
+    """One voter and a hot standby commit again only when systemd has restarted the voter."""
+    printed = read_blocks(DRILLS, "Rehearse a failover with systemd")[0]
+    (unit,) = (ROOT / "ops").rglob("raftstorage@.service")
+    cluster = start_cluster(1)
+    cluster.grow(learner=True)
+    watch = start_watch("--cluster", cluster.addresses, *re.search("/drill (.*)--html", printed)[1].split())
+    cluster.kill(0)
+    time.sleep(int(re.search(r"RestartSec=(\d+)", unit.read_text())[1]))
+    cluster.start(0)
+    watch.expect("commits have resumed after")
+    report = watch.interrupt()
+    assert (watch.returncode, report["commits_lost"]) == (1, 0)
+    assert any("writ" in each for each in report["failures"])
 
 
 def test_fallbacks_during_an_outage_are_reported_and_pass(cluster, start_watch):
