@@ -142,9 +142,9 @@ class Evidence:
             text = self.find_empty_text(name)
             remedy = "" if text is None else f". To store {text!r}, pass types={{{name!r}: {type(text).__name__}}}"
             raise ValueError(
-                f"cannot store None in {name!r}: {cls.__name__}() replaces None with another value. Fill in the "
-                "cell, skip the column, or declare the attribute itself as optional, in the class or in types="
-                f"{remedy}"
+                f"cannot store None in {name!r}: the constructor {cls.__name__}() replaces None with another "
+                "value. If None is a valid value, declare the attribute itself as optional, in the class or in "
+                f"types=. Otherwise fill in the cell, or skip the column{remedy}"
             )
         else:
             is_doubtful = not is_constructed and not any(each is None for each in self.stored_values(name))

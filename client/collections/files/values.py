@@ -172,7 +172,7 @@ def parse_json(text: str) -> Any:
 def _without_duplicates(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     found = dict(pairs)
     if len(found) < len(pairs):
-        raise ValueError("it has an object with the same name twice")
+        raise ValueError("a JSON object in it repeats a key")
     return found
 
 
