@@ -230,7 +230,7 @@ def test_an_ambiguous_number_follows_the_option_or_the_other_values(invoices, te
         (load_jsonl, b'{"note": 7}', r"line 1: cannot read note 7: it is not a string"),
         (load_jsonl, b'{"total": true}', r"line 1: .*not a number"),
         (load_jsonl, b'{"total": "1,234"}', r"line 1: .*cannot contain a comma"),
-        (load_jsonl, b'{"note": "a", "note": "b"}', r"line 1: .*same name twice"),
+        (load_jsonl, b'{"note": "a", "note": "b"}', r"line 1: .*repeats a key"),
         (load_jsonl, b'{"note": ' + b"[" * 100_000, r"line 1: it is"),
         (load_jsonl, b'[\n{"number": 7}\n]', r"line 1: .*starts an array"),
         (load_jsonl, b'{"number": 1.5}', r"line 1: cannot read number '1.5': it is not an integer"),

@@ -322,5 +322,5 @@ def test_an_empty_cell_does_not_reach_a_declared_setter(connection):
 def test_two_spellings_of_one_key_in_a_mapping_are_refused(connection):
     things, _ = store(connection, [Thing(number=0)])
     text = '{"number": 1, "value": {"1": "a", "01": "b"}}'
-    with pytest.raises(InvalidFile, match="the same name twice"):
+    with pytest.raises(InvalidFile, match="repeats a key"):
         load_jsonl(things, io.StringIO(text), types={"number": int, "value": dict[int, str]})
