@@ -173,7 +173,7 @@ def leader_flow(
         context: The client's shared state.
         call: The request for the first attempt.
         timeout: Seconds until the deadline, which is extended by the time that slow nodes need for the call's
-            parts.
+            parts. The timeout starts again whenever the leader reports progress with the transaction.
         make_retry: Builds the request for later attempts, such as a Commit after a Finish. It is not used while
             the leader that holds the vote only asks the client to retry later.
         start_at: The address of the leader that holds the vote.
@@ -241,7 +241,8 @@ class _LeaderCall:
         self._has_voted = bool(start_at)
         self._committing = committing
         self._space_timeout = space_timeout
-        self._deadline = clock() + timeout + call.parts.extra_timeout
+        self._timeout = timeout + call.parts.extra_timeout
+        self._deadline = clock() + self._timeout
         self._backoff: Backoff | None = None  # created for the first pause, which most calls never reach
         self._tried: set[str] = set()
         self._known_leader = table.term, table.leader_id  # when the latest replica was chosen
@@ -318,6 +319,8 @@ class _LeaderCall:
                 self.response = outcome.event
                 return DONE
         elif isinstance(outcome, Signal):
+            if self._target.take_progress(getattr(self._call.message, "transaction_id", b"")):
+                self._deadline = self._clock() + self._timeout
             if self._stops_waiting():
                 self._holder = ""
                 return SEND

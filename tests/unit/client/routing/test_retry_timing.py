@@ -237,3 +237,15 @@ def test_a_late_rejection_during_a_pause_proves_that_its_attempt_has_failed(worl
     world.tell(Signal.TIMEOUT)
     with pytest.raises(StorageFull):
         world.tell(Signal.TIMEOUT)
+
+
+@pytest.mark.parametrize(("reported_id", "seconds"), [(b"ours", 25.5), (b"other", 5)])
+def test_a_commit_times_out_only_after_its_progress_has_ended(world, reported_id, seconds):
+    begun = world.now
+    world.start(world.lead(Call("commit", pb.Commit(transaction_id=b"ours")), committing=True))
+    with pytest.raises(CommitOutcomeUnknown):
+        while True:
+            if world.now < begun + 20:
+                world.table.leader().advancing_ids = {reported_id}
+            world.tell(Signal.TIMEOUT)
+    assert world.now - begun == seconds
