@@ -278,5 +278,6 @@ def run_case(name: str, parent: Path, seed: int = 0, release: Release = CURRENT)
         outcome = case.run(site)
         for i in (each for each in site.list_running() if not site.supervisor.exits[each]):
             assert "Traceback" not in site.cluster.log_path(i).read_text(), f"node {i + 1} has logged a traceback"
-    shutil.rmtree(directory)
+    # The check of a killed node can write files for another second.
+    wait_for(lambda: shutil.rmtree(directory) or True, "the directory's removal", retry_on=(OSError,))
     return outcome

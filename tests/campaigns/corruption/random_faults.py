@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import logging
 import random
-import re
 import threading
 import time
 from collections import Counter
@@ -143,7 +142,7 @@ class Trial(ExitStack):
 def explain_last_exit(log: str) -> str:
     if log.splitlines()[-1].startswith("raftstorage node:"):
         return "stopped at a start"
-    is_apply = re.search(r'databases\.py", line \d+, in (apply|stage)', log.rpartition("fatal: ")[2])
+    is_apply = "node/replica/apply.py" in log.rpartition("fatal: ")[2]
     return "stopped at an apply" if is_apply else "FAILED"
 
 

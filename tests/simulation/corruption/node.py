@@ -20,7 +20,7 @@ from tests.simulation.snapshots import DIRECTORY, Done, SimSource, SimWorker
 from tests.simulation.store import SimDatabases
 from tests.simulation.world import Exit, Violation
 
-EXIT_CORRUPT = 3
+EXIT_CORRUPT, EXIT_FATAL = 3, 70
 POLL_SECONDS = 0.2
 
 
@@ -37,7 +37,7 @@ class UninterruptibleWorker(SimWorker):
 
 
 class CorruptibleNode(SimNode):
-    """Damage that rightly stops the node is undone before its next start. That is a mock of the operator's work.
+    """New damage that stops the node stays for its restart. After exit code 3, a mock of the operator undoes it.
 
     Attributes:
         compaction_chance: The probability per POLL_SECONDS that a compaction reads all blocks, unless paused.
@@ -142,10 +142,10 @@ class CorruptibleNode(SimNode):
         self._oracle.check()
 
     def _fatal(self, error: BaseException) -> NoReturn:
-        self._exit_if_corrupt(error)
+        self._exit_if_corrupt(error, is_running=True)
         super()._fatal(error)
 
-    def _exit_if_corrupt(self, error: BaseException) -> None:
+    def _exit_if_corrupt(self, error: BaseException, *, is_running: bool = False) -> None:
         is_in_store = self.store.list_defects() or self.store.has_failed_compaction
         is_in_log = isinstance(error, WalCorrupt) and self.files.has_flips
         if is_in_log or (isinstance(error, EngineError) and is_in_store and "checksum" in str(error)):
@@ -154,6 +154,9 @@ class CorruptibleNode(SimNode):
             self.world.log(f"{self.name} cannot continue: {error}")
             self.world.counts["exits for corrupt data"] += 1
             self.corrupt_exits += 1
+            if is_running and self.parts.marker.save_before_exit(error):
+                self.world.counts["restarts with a new mark"] += 1
+                raise Exit(EXIT_FATAL)
             self.undo_damage()
             raise Exit(EXIT_CORRUPT)
 
