@@ -12,46 +12,44 @@ ACK = MessageType.APPEND_REPLY
 
 
 @pytest.fixture
-def cluster() -> Cluster:
+def raft() -> Cluster:
     """Node 1 leads term 1, and all nodes have committed four entries."""
-    cluster = Cluster(range(1, 4))
-    cluster.elect(1)
-    cluster.propose(1, b"a", b"b", b"c")
-    cluster.settle()
-    return cluster
+    raft = Cluster(range(1, 4))
+    raft.elect(1)
+    raft.propose(1, b"a", b"b", b"c")
+    raft.settle()
+    return raft
 
 
-def test_no_heartbeat_commits_entries_that_the_peer_has_not_confirmed(cluster: Cluster) -> None:
-    cluster[1].tick()  # these heartbeats are still queued
-    cluster[1].record_new_link(2)
-    cluster.tick(1)
-    heartbeats = [(each.to_node, each.commit) for each in sent_by(cluster) if each.type is MessageType.HEARTBEAT]
+def test_no_heartbeat_commits_entries_that_the_peer_has_not_confirmed(raft: Cluster) -> None:
+    raft[1].tick()  # these heartbeats are still queued
+    raft[1].record_new_link(2)
+    raft.tick(1)
+    heartbeats = [(each.to_node, each.commit) for each in sent_by(raft) if each.type is MessageType.HEARTBEAT]
     assert sorted(heartbeats) == [(2, 0), (3, 4), (3, 4)]
 
 
 @pytest.mark.parametrize("links", [1, 2])
-def test_an_intact_peer_needs_one_empty_probe_even_if_the_log_is_compacted(cluster: Cluster, links: int) -> None:
-    cluster.compact(1)
+def test_an_intact_peer_needs_one_empty_probe_even_if_the_log_is_compacted(raft: Cluster, links: int) -> None:
+    raft.compact(1)
     for _ in range(links):
-        cluster[1].record_new_link(2)
-    cluster.pump(1)
-    assert [(each.type, each.log_index, each.entries) for each in cluster.in_flight] == [
-        (MessageType.APPEND, 4, ())
-    ]
-    cluster.settle()
-    assert (cluster[1].progress()[2].match, cluster[1].take_rollbacks()) == (4, {})
+        raft[1].record_new_link(2)
+    raft.pump(1)
+    assert [(each.type, each.log_index, each.entries) for each in raft.in_flight] == [(MessageType.APPEND, 4, ())]
+    raft.settle()
+    assert (raft[1].progress()[2].match, raft[1].take_rollbacks()) == (4, {})
 
 
-def test_a_reverted_peer_is_reported_once_and_gets_the_lost_entries(cluster: Cluster) -> None:
-    cluster[1].record_new_link(2)
-    (append,) = deliver_message(cluster, ACK, 2, 1, reject=True, log_index=4, hint_index=2, hint_term=1)
+def test_a_reverted_peer_is_reported_once_and_gets_the_lost_entries(raft: Cluster) -> None:
+    raft[1].record_new_link(2)
+    (append,) = deliver_message(raft, ACK, 2, 1, reject=True, log_index=4, hint_index=2, hint_term=1)
     assert [each.data for each in append.entries] == [b"b", b"c"]
-    assert (cluster[1].take_rollbacks(), cluster[1].take_rollbacks()) == ({2: 4}, {})
+    assert (raft[1].take_rollbacks(), raft[1].take_rollbacks()) == ({2: 4}, {})
 
 
-def test_a_new_link_does_not_hide_a_stall(cluster: Cluster) -> None:
-    cluster.propose(1, b"d")
-    cluster.tick(1, 3)
-    cluster[1].record_new_link(2)
-    deliver_message(cluster, ACK, 2, 1, log_index=4)
-    assert cluster[1].progress()[2].stalled_ticks == 3
+def test_a_new_link_does_not_hide_a_stall(raft: Cluster) -> None:
+    raft.propose(1, b"d")
+    raft.tick(1, 3)
+    raft[1].record_new_link(2)
+    deliver_message(raft, ACK, 2, 1, log_index=4)
+    assert raft[1].progress()[2].stalled_ticks == 3
