@@ -21,7 +21,7 @@ from raftstorage.ops.sites.decision import Decision, decide_cluster_promotion
 from raftstorage.ops.sites.fencing import NotPrimary, describe_distrust, require_switchover_source
 from raftstorage.ops.sites.missing import MissingDatabaseCheck
 from raftstorage.ops.sites.pairing import SiteCatalog, SiteDatabase, pair_databases
-from raftstorage.ops.sites.promote import Switchover, new_takeover_id
+from raftstorage.ops.sites.promote import Switchover, describe_promotion, new_takeover_id
 from raftstorage.ops.sites.replicator import switch_source
 from raftstorage.proto.addresses import join_database, split_database
 from raftstorage.proto.databases import DEFAULT_DATABASE
@@ -30,7 +30,8 @@ from raftstorage.proto.tids import Z64, format_tid_time, timestamp_tid
 from raftstorage.proto.transport.tls import client_access
 
 #: Runs `promote` for one open database. The other arguments are its --site, and a function that opens a site.
-PromoteDatabase = Callable[[Cluster, str, Callable[[str], Cluster]], None]
+#: Returns whether the rest of the database's backup was left unread.
+PromoteDatabase = Callable[[Cluster, str, Callable[[str], Cluster]], bool]
 
 
 class ClusterPromotion:
@@ -47,6 +48,7 @@ class ClusterPromotion:
         self._unreachable: dict[str, ClientDisconnected] = {}  # by addresses, so that the timeout applies once
         self._target = SiteCatalog(addresses, lambda where: nullcontext(self._open_here(where)), timeout)
         self._may_have_fenced = False
+        self._with_unread_backup: set[str] = set()  # names of databases
 
     def _open_here(self, location: str) -> Cluster:
         if location not in self._open:
@@ -116,7 +118,7 @@ class ClusterPromotion:
             exit_code = min(each.exit_code for each in failures.values())
             raise CommandError("\n".join(f"database {name}: {each}" for name, each in failures.items()), exit_code)
         results = {
-            each.name: {"last_common": role.common.hex(), "unfenced_site": role.site or None}
+            each.name: describe_promotion(role, is_backup_unread=each.name in self._with_unread_backup)
             for each, role in zip(databases, roles.values(), strict=True)
             if not (role.following or role.stopped)
         }
@@ -157,7 +159,8 @@ class ClusterPromotion:
             echo(f"database {each.name}:")
             site = self._site and join_database(self._site, each.name if each.id else "")
             try:
-                promote_database(self._open_here(each.location), site, self._open_there)
+                if promote_database(self._open_here(each.location), site, self._open_there):
+                    self._with_unread_backup.add(each.name)
             except CommandError as error:
                 failures[each.name] = error
             except ClusterError as error:

@@ -76,9 +76,7 @@ class Administrator:
         """Check that a successful `promote` has printed the last transaction that the site had when it was
         promoted.
         """
-        message = next(
-            line for line in program.output if not line.startswith("the backup may contain transactions")
-        )
+        message = next(line for line in program.output if not line.startswith("warning: the backup may contain"))
         named = re.search(r"transaction (\w{16})", message)
         tid = Z64 if named is None else bytes.fromhex(named[1])
         promotion_tids = [each.tid for each in self._past.sites[program.home.name].promotions[before:]]

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import json
 import os
 from types import SimpleNamespace
 
 import pytest
+from raftstorage.client.backup.keys import create_key_file
 from raftstorage.client.cluster import Call
 from raftstorage.client.cluster.calls.admin import SiteRoleRefused, get_site_role, set_site_role
 from raftstorage.node.service.session import ClientSession
@@ -17,6 +19,7 @@ from raftstorage.proto import admin_pb2
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.site_role import UNFINISHED_COPY, encode_progress
 from raftstorage.proto.sites import is_backup
+from raftstorage.proto.stores.interface import BACKUP_KEY_VARIABLE
 from raftstorage.proto.transport.tls import client_access
 from ZODB.POSException import ReadOnlyError
 
@@ -33,7 +36,7 @@ BACKUP, ERROR = "backup:/secret/all", "cannot read /secret/all"
 @pytest.fixture
 def site(tmp_path):
     authority = Authority()
-    roles = {"operator": "operator", "tenant": "writer/shop"}
+    roles = {"operator": "operator", "tenant": "writer/shop", "reader": "reader/shop"}
     tls = {name: authority.issue(tmp_path / name, role) for name, role in roles.items()}
     with (
         start_nodes(tmp_path, 1, tls=authority.issue(tmp_path / "node", "peer")) as nodes,
@@ -41,7 +44,9 @@ def site(tmp_path):
         ClusterConnections("test", SECONDS, SECONDS) as connections,
     ):
         hosting.catalog.create(["shop", "primary"])
-        clusters = {name: connections.open_cluster(f"{nodes.addresses}/shop", tls[name]) for name in tls}
+        clusters = {
+            name: connections.open_cluster(f"{nodes.addresses}/shop", tls[name]) for name in ("operator", "tenant")
+        }
         yield SimpleNamespace(hosting=hosting, tls=tls, clusters=clusters)
 
 
@@ -105,7 +110,8 @@ def test_a_tenant_sees_only_addresses_and_what_a_tenant_has_stored(site, owner, 
     for viewer, expected in (("tenant", visible), ("operator", (True, True))):
         for path, role in read_all_paths(site, viewer).items():
             assert (role.site == source, error in role.trouble) == expected, (viewer, path)
-            assert ("secret" in str(role)) == all(expected), (viewer, path)
+            is_for_promotion = source == BACKUP and path in ("query", "change")
+            assert ("secret" in str(role)) == (all(expected) or is_for_promotion), (viewer, path)
             assert role.trouble and is_backup(role.site) == is_backup(source), "a backup job needs both facts"
 
 
@@ -128,16 +134,30 @@ def test_a_tenants_follower_recognizes_an_unfinished_copy(site):
         assert get_site_role(site.clusters["tenant"]).trouble == UNFINISHED_COPY
 
 
-@pytest.mark.parametrize("owner", ["operator", "tenant"])
-def test_a_tenant_promotes_a_site_that_follows_a_backup(site, tmp_path, owner):
-    """The promotion reads the rest of only the tenant's own backup, and otherwise warns."""
+def test_a_tenant_learns_no_credentials_and_its_readers_no_location(site):
+    follow(site.clusters["operator"], "backup:az://container/path?sig=secret")
+    assert "secret" not in str(get_site_role(site.clusters["tenant"]))
+    with (
+        ClusterConnections("test", SECONDS, SECONDS) as connections,
+        pytest.raises(SiteRoleRefused, match="role writer"),
+    ):
+        get_site_role(connections.open_cluster(f"{site.hosting.addresses}/shop", site.tls["reader"]))
+
+
+@pytest.mark.parametrize(
+    ("owner", "lacks"), [("operator", ""), ("operator", "key"), ("operator", "access"), ("tenant", "")]
+)
+def test_a_tenant_promotes_a_site_that_follows_a_backup(site, tmp_path, monkeypatch, owner, lacks):
+    """The promotion reads the rest of the backup if it can, and otherwise warns."""
+    create_key_file(tmp_path / "key")
+    monkeypatch.setenv(BACKUP_KEY_VARIABLE, str(tmp_path / "key"))
     primary, source = site.hosting.database("primary", tls=site.tls["operator"]), f"backup:{tmp_path}/secret"
 
-    def run(caller, database, *words):
+    def run(caller, database, *words, status=0):
         location = f"{site.hosting.addresses}/{database}"
         done = run_command(*words, "--cluster", location, "--tls", str(site.tls[caller]), timeout=SECONDS)
-        assert done.returncode == 0, done.stderr
-        return done.stdout + done.stderr
+        assert done.returncode == status, done.stderr
+        return done
 
     run("operator", "primary", "backup", str(tmp_path / "secret"))
     follower = Replicator(open_backup_source(source), site.clusters[owner], source)
@@ -145,8 +165,14 @@ def test_a_tenant_promotes_a_site_that_follows_a_backup(site, tmp_path, owner):
     follower.catch_up()
     write(primary, late=True)
     run("operator", "primary", "backup", str(tmp_path / "secret"))
-    output = run("tenant", "shop", "promote", "--force", "--json")
-    is_own = owner == "tenant"
-    assert ("secret" in output, "Ask the operator" in output) == (is_own, not is_own), output
-    assert ("late" in read(site.hosting.database("shop", tls=site.tls["tenant"]))) == is_own
+    if lacks == "key":
+        monkeypatch.delenv(BACKUP_KEY_VARIABLE)
+        assert "was not promoted" in run("operator", "shop", "promote", "--force", status=1).stderr
+    elif lacks == "access":
+        (tmp_path / "secret").rename(tmp_path / "elsewhere")
+    done = run("tenant", "shop", "promote", "--force", "--json")
+    assert ("late" in read(site.hosting.database("shop", tls=site.tls["tenant"]))) == (not lacks), done.stderr
+    assert json.loads(done.stdout)["backup_unread"] == ("Ask the operator" in done.stderr) == bool(lacks)
     assert get_site_role(site.clusters["operator"]).site == source
+    welcome = site.hosting.handshake(client_access(site.tls["reader"]), database="shop").welcome
+    assert ("secret" in str(welcome)) == (owner == "tenant")
