@@ -6,6 +6,7 @@ import contextlib
 import json
 import re
 import subprocess
+import sys
 import threading
 import time
 from collections import deque
@@ -228,9 +229,10 @@ class Readers(Writers):
         self.reads += event["count"]
         if event["count"]:
             self._active.add(number)
-        for read in event.get("reads", ()):
-            self.recorded_reads.append(Read(number, *read))
-            self._last_begun[number] = self.recorded_reads[-1].begun
+        for begun, ended, seen, is_fallback in event.get("reads", ()):
+            counts = {sys.intern(name): count for name, count in seen.items()}  # a long drill keeps many reads
+            self.recorded_reads.append(Read(number, begun, ended, counts, is_fallback))
+            self._last_begun[number] = begun
 
 
 def describe_writes(writers: int, database: str) -> str:
