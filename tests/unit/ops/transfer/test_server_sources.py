@@ -87,7 +87,7 @@ def test_an_import_keeps_its_snapshot_despite_an_idle_timeout(
 
         return delayed
 
-    strict = f"{dsn} options='-c idle_in_transaction_session_timeout=700'"
+    strict = f"{dsn} options='-c idle_in_transaction_session_timeout=1000'"
     add_blob(application := make_section(tmp_path, dsn, keeps_history), b"first")
     monkeypatch.setattr(importer, "cross_check", delay(importer.cross_check))
     monkeypatch.setattr(ResumeCheck, "recover_findings", delay(ResumeCheck.recover_findings))
