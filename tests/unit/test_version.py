@@ -25,6 +25,7 @@ def test_clients_and_nodes_report_the_version() -> None:
         ("ops/image/Containerfile", r'(?:-t raftstorage:|image\.version=")([^"\s]+)'),
         ("compose.yaml", r"image: \S+:(\S+)"),
         ("docs/getting-started/installation.md", r"raftstorage[:-](\d[\d.]*)"),
+        ("docs/guide/plone.md", r"^raftstorage = (.+)$"),
         ("README.md", r"raftstorage:(\d+\.[\d.]+)"),
         ("docs/operations/kubernetes.md", r"raftstorage:(\d+\.[\d.]+)"),
         ("docs/operations/quorum-loss.md", r"raftstorage:(\d+\.[\d.]+)"),

@@ -13,13 +13,16 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from tests.campaigns.plone.editors import Editors
-from tests.campaigns.plone.site import DEFAULT_RETRIES, EXAMPLE, ROOT, TIMEOUT_SECONDS, Site
+from tests.campaigns.plone.site import DEFAULT_RETRIES, EXAMPLE, ROOT, TIMEOUT_SECONDS, Site, fetch_json
 from tests.campaigns.systemd.manual import PLONE
 from tests.support.manual import read_blocks
 from tests.support.polling import wait_for
 from tests.support.ports import find_consecutive_ports
 
 EMBEDDED, UP, ON_CLUSTER, END = read_blocks(PLONE, "Try it on your laptop")
+INSTALL_FOR_COPY = read_blocks(PLONE, "Copy production")[0]
+#: Cookieplone's templates install robotframework-browser, which pins these exactly.
+PINS = "grpcio==1.81.0 protobuf==6.33.6"
 #: The paths are the defaults of cookiecutter-zope-instance.
 STORAGE = "<filestorage>\npath {var}/filestorage/Data.fs\nblob-dir {var}/blobs\n</filestorage>"
 
@@ -36,9 +39,11 @@ class Trial:
     def run(self) -> None:
         self._create_project()
         files, items = self._read_project(), self._editors.items
-        for stage in (self.try_embedded, self.kill_leader, self.end_trial):
+        packages = self._list_packages()
+        for stage in (self.try_embedded, self.kill_leader, self.end_trial, self.install_for_copy):
             self._editors.items = dict(items)
             stage()
+            assert not (replaced := packages - self._list_packages()), f"{replaced} were replaced"
             print(f"== {stage.__name__}: passed", flush=True)
         assert self._read_project() == files, "the trial has changed the project"
         with self._site:
@@ -48,6 +53,7 @@ class Trial:
 
     def try_embedded(self) -> None:
         with self._open_terminal("embedded", EMBEDDED, "Serving on"):
+            assert "instance/trial/data" in self._read_storage_name()
             self._edit_and_check()
 
     def kill_leader(self) -> None:
@@ -67,6 +73,20 @@ class Trial:
     def end_trial(self) -> None:
         self._type(END)
 
+    def install_for_copy(self) -> None:
+        """Type the installation of "Copy production" twice: without RaftStorage in the project, and with it."""
+        self._type("uv pip uninstall -q --python .venv grpcio-health-checking grpcio-reflection")
+        self._type(f"uv build -q --wheel -o vendor '{self._directory}/checkout'")
+        self._type(f"{2 * INSTALL_FOR_COPY}rm -r vendor")
+        self._type(".venv/bin/python -c 'import obstore, raftstorage.node.service.server'")
+
+    def _list_packages(self) -> set[str]:
+        command = ["uv", "pip", "freeze", "--python", ".venv"]
+        return set(subprocess.check_output(command, cwd=self._backend, text=True).splitlines())
+
+    def _read_storage_name(self) -> str:
+        return str(fetch_json(f"{self._site.urls[0]}/++api++/@database")["db_name"])
+
     def _create_project(self) -> None:
         # The installation builds in the checkout, so it gets a copy.
         ignored = shutil.ignore_patterns(".*", "build", "tests", "__pycache__")
@@ -74,10 +94,12 @@ class Trial:
         (self._backend / "instance/var/filestorage").mkdir(parents=True)
         self._type(f"uv venv -q --python '{sys.executable}'")
         self._type(f"uv pip install -q --python .venv -c '{EXAMPLE}/constraints.txt' Plone")
+        self._type(f"uv pip install -q --python .venv {PINS}")
         self._site.generate(STORAGE)
         self._site.create()
         with self._site:
             self._site.start()
+            assert "Data.fs" in self._read_storage_name()
             self._editors.create_folder()
             self._edit_and_check()
 

@@ -33,7 +33,7 @@ from tests.unit.ops.backups.real_stores import seaweedfs
 
 FROM_HISTORY, FROM_BACKUP = read_blocks("operations/restore.md", "Recover a deleted Plone page or folder")
 PREVIEW, COMMIT = FROM_HISTORY.splitlines()
-TO_LAPTOP, TO_STAGING = read_blocks(PLONE, "Copy production")
+_, TO_LAPTOP, TO_STAGING = read_blocks(PLONE, "Copy production")  # `laptop.py` types the installation
 STEPS = f"zconsole run instance/etc/zope.conf {Path(__file__).with_name('steps.py')}"
 BACK_UP = "raftstorage backup s3://backups/site --all"
 SAVES = 5
