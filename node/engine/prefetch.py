@@ -7,8 +7,8 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable, Sequence
-from functools import partial
-from typing import TypeVar
+from contextlib import suppress
+from typing import Any, NamedTuple
 
 from google.protobuf.message import DecodeError
 from raftstorage.node.engine.databases import Databases
@@ -19,10 +19,15 @@ from raftstorage.node.raft.types import Entry, EntryKind
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tids import split_oids
 
-T = TypeVar("T")
+#: Within one slice, batches grow to this size. Cached keys are cheaper to read in large batches.
+MAX_BATCH_SIZE = 4 * LOOKUP_BATCH_SIZE
 
-#: Makes a few lookups.
-Step = Callable[[], object]
+
+class Step(NamedTuple):
+    """The `items` to look up, and a function that looks up a batch of them."""
+
+    read: Callable[[Sequence[Any]], object]
+    items: Sequence[Any]
 
 
 class Prefetch:
@@ -30,15 +35,21 @@ class Prefetch:
 
     def __init__(self, budget: TimeBudget, steps: Iterable[Step]) -> None:
         self._budget = budget
-        self.steps = deque(steps)
+        self.steps = deque([step for step in steps if step.items])
+        self._position = 0  # in the first step's items
 
     def advance(self) -> bool:
-        """Run steps until the time slice ends, but at least one. Returns whether the prefetch is complete."""
+        """Read batches until the time slice ends, but at least one. Returns whether the prefetch is complete."""
+        size = LOOKUP_BATCH_SIZE
         while self.steps:
-            try:  # noqa: SIM105
-                self.steps.popleft()()
-            except CommandRejected:  # the check will reject the command, too
-                pass
+            (read, items), begin = self.steps[0], self._position
+            self._position += size
+            with suppress(CommandRejected):  # the check will reject the command, too
+                read(items[begin : self._position])
+            size = min(2 * size, MAX_BATCH_SIZE)
+            if self._position >= len(items):
+                self.steps.popleft()
+                self._position, size = 0, LOOKUP_BATCH_SIZE
             if self._budget.is_spent():
                 break
         return not self.steps
@@ -51,35 +62,39 @@ def plan_entry(databases: Databases, entry: Entry) -> list[Step]:
     try:
         command = pb.Command.FromString(entry.data if entry.kind is EntryKind.COMMAND else b"")
         if not command.HasField("joint"):
-            return _plan_command(databases, command, entry.index)
+            return _plan_command(databases, command, entry.index, min_objects=LOOKUP_BATCH_SIZE + 1)
         commands = [pb.Command(database=each.database, commit=each.commit) for each in command.joint.participants]
         return [step for each in commands for step in _plan_command(databases, each, entry.index)]
     except DecodeError:
         return []
 
 
-def _plan_command(databases: Databases, command: pb.Command, index: int) -> list[Step]:
+def _plan_command(databases: Databases, command: pb.Command, index: int, min_objects: int = 0) -> list[Step]:
+    """Plan the command of one database. A commit with fewer than `min_objects` objects needs no prefetch."""
     if (engine := databases.engines.get(command.database)) is None:
         return []
     steps: list[Step] = []
     match command.WhichOneof("kind"):
         case "commit":
-            steps = plan_transaction(engine, pb.Transaction.FromString(command.commit.transaction))
+            transaction = pb.Transaction.FromString(command.commit.transaction)
+            if len(transaction.records) + len(transaction.checks) >= min_objects:
+                steps = plan_transaction(engine, transaction)
         case "fragment":
             databases.batch.write()  # a fragment's lookups bypass the serial cache, which has the staged commits
             transaction = pb.Transaction.FromString(command.fragment.transaction)
             records = transaction.records[:]
             oids = sorted([oid for each in records if len(oid := each.oid) == 8])
-            steps = _split(engine.commits.begin_prefetch(index, command), oids)
-            steps += _plan_serials(engine, transaction.checks) + plan_blobs(engine, records)
+            steps = [Step(engine.commits.begin_prefetch(index, command), oids)]
+            steps += _plan_serials(engine, transaction.checks[:]) + plan_blobs(engine, records)
         case "collect":
             steps = plan_garbage(engine, split_oids(command.collect.oids))
         case "stand":
             steps = plan_garbage(engine, sorted(command.stand.stand.pack.oids))
         case "tier":
-            steps = [partial(engine.tier.prefetch_mark, each) for each in command.tier.tier.mark.blobs]
+            steps = [Step(engine.tier.prefetch_marks, command.tier.tier.mark.blobs)]
     if engine.state.orphaned:
-        steps += _split(lambda keys: engine.state.store.get_many("records", keys), engine.fragments.list_orphans())
+        orphans = engine.fragments.list_orphans()
+        steps.append(Step(lambda keys: engine.state.store.get_many("records", keys), orphans))
     return steps
 
 
@@ -91,20 +106,16 @@ def plan_transaction(engine: Engine, transaction: pb.Transaction) -> list[Step]:
 
 def plan_blobs(engine: Engine, records: Iterable[pb.NewRecord]) -> list[Step]:
     """Return the steps that read the records' uploads, and the older blobs that an undo refers to."""
-    return [partial(engine.blobs.prefetch_claim, record) for record in records if record.HasField("blob")]
+    return [Step(engine.blobs.prefetch_claims, [record for record in records if record.HasField("blob")])]
 
 
 def plan_garbage(engine: Engine, oids: Sequence[bytes]) -> list[Step]:
     """Return the steps that read the latest record of each of the ascending `oids`."""
     state, oids = engine.state, [oid for oid in oids if len(oid) == 8]
-    return _split(lambda some: [state.store.find_neighbors("records", oid + state.last_tid) for oid in some], oids)
+    return [Step(lambda some: state.store.floor_items("records", [oid + state.last_tid for oid in some]), oids)]
 
 
 def _plan_serials(engine: Engine, objects: Iterable[pb.NewRecord | pb.Check]) -> list[Step]:
     cached = () if engine.state.orphaned else engine.state.serial_cache
     oids = [oid for each in objects if (oid := each.oid) not in cached and len(oid) == 8]
-    return _split(engine.reader.current_serials, sorted(oids)) if oids else []
-
-
-def _split(read: Callable[[Sequence[T]], object], keys: Sequence[T]) -> list[Step]:
-    return [partial(read, keys[at : at + LOOKUP_BATCH_SIZE]) for at in range(0, len(keys), LOOKUP_BATCH_SIZE)]
+    return [Step(engine.reader.current_serials, sorted(oids))]

@@ -86,10 +86,6 @@ def is_disk_full(error: BaseException | None) -> bool:
     return error is not None and (getattr(error, "errno", 0) in _DISK_FULL_ERRNOS or is_disk_full(error.__cause__))
 
 
-def is_environment_error(error: EngineError) -> bool:
-    return not error.is_corrupt
-
-
 class CommandRejected(Exception):
     """A command cannot be applied. The message says why.
 

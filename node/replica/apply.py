@@ -81,7 +81,7 @@ class Applier:
     def _advance_prefetch(self) -> bool:
         """Read keys of the first remaining entry, and return whether the entry can be staged."""
         if self._prefetch is None:
-            if len(steps := plan_entry(self._databases, self._remaining[0])) <= 1:
+            if not (steps := plan_entry(self._databases, self._remaining[0])):
                 return True
             self._prefetch = Prefetch(self._budget, steps)
         if self._prefetch.advance():

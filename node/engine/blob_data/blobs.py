@@ -227,10 +227,11 @@ class Blobs:
             found[record.oid] = StoredBlob(blob.upload_id, upload.number, upload.size, upload.crc32c)
         return found
 
-    def prefetch_claim(self, record: pb.NewRecord) -> None:
-        """Read what resolving and claiming a record's blob will read. Raises MissingUpload."""
-        if (blob := self.resolve_blobs([record])[record.oid]).is_shared:
-            self._state.store.get("blobs", blob_key(blob.number))
+    def prefetch_claims(self, records: Iterable[pb.NewRecord]) -> None:
+        """Read what resolving and claiming the records' blobs will read. Raises MissingUpload."""
+        for blob in self.resolve_blobs(records).values():
+            if blob.is_shared:
+                self._state.store.get("blobs", blob_key(blob.number))
 
     def _share_blob(self, oid: bytes, serial: bytes) -> StoredBlob:
         blob = self._blob_at(oid, serial)

@@ -18,7 +18,7 @@ never get one, which is what allows a sweep to delete the object.
 from __future__ import annotations
 
 import struct
-from collections.abc import Generator, Iterator
+from collections.abc import Generator, Iterable, Iterator
 from itertools import islice
 
 from raftstorage.node.engine.blob_data.chunk_store import ChunkStore
@@ -181,10 +181,11 @@ class Tier:
         self.cursor, self.min_size = min(mark.cursor, self._state.last_tid), mark.min_size
         changes.append(("meta", _CURSOR_KEY, seal(_CURSOR.pack(self.cursor, self.min_size))))
 
-    def prefetch_mark(self, marked: pb.OffloadedBlob) -> None:
-        """Read what `_mark` will read for one blob."""
-        if (blob := self._local_blob(marked.oid, marked.serial)) is not None:
-            self._chunk_store.plan_deletion(blob.number, blob.size)
+    def prefetch_marks(self, blobs: Iterable[pb.OffloadedBlob]) -> None:
+        """Read what `_mark` will read for these blobs."""
+        for each in blobs:
+            if (blob := self._local_blob(each.oid, each.serial)) is not None:
+                self._chunk_store.plan_deletion(blob.number, blob.size)
 
     def _totals_change(self) -> Change:
         return FAMILY, _TOTALS_KEY, seal(_TOTALS.pack(self.blobs, self.total_bytes))

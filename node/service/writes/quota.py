@@ -7,14 +7,16 @@ packed data at their own pace, and so disagree about a database's size.
 from __future__ import annotations
 
 from contextlib import suppress
+from functools import partial
 
 from raftstorage.node.diagnostics.refusals import quota_margin
 from raftstorage.node.engine.schema import metadata_bytes
+from raftstorage.node.engine.types import DatabaseDropped, EngineError
 from raftstorage.node.replica.database import DatabaseDriver
 from raftstorage.node.rpc.auth import Caller
 from raftstorage.node.service.writes.subscriber_names import redact
 from raftstorage.node.transactions.coordinator import Coordinator
-from raftstorage.node.transactions.errors import failure
+from raftstorage.node.transactions.errors import busy, failure
 from raftstorage.node.transactions.parts import TransactionParts
 from raftstorage.node.transactions.uploads import UploadScheduler
 from raftstorage.proto import storage_pb2 as pb
@@ -30,6 +32,7 @@ REFUSAL_DELAY_SECONDS = 0.1
 #: Completed transactions are removed from the admitted transactions in groups of at least this size.
 _MIN_PRUNED_TRANSACTIONS = 64
 _MAX_NAMED_SUBSCRIBERS = 5
+_MAX_REMEMBERED_SIZES = 16
 
 
 def is_exempt(caller: Caller, *, restores: bool) -> bool:
@@ -45,6 +48,9 @@ class QuotaGuard:
         self._catalog = driver.databases.catalog
         self._coordinator = coordinator
         self._uploads = uploads
+        self._driver = driver
+        # The total size of recently measured revisions, by their joined keys. None while they are being read.
+        self._replaced_sizes: dict[bytes, int | None] = {}
         # The size of each admitted transaction that may not be applied yet, by its id, and their total.
         self._admitted: dict[bytes, int] = {}
         self._admitted_bytes = 0
@@ -102,8 +108,11 @@ class QuotaGuard:
             if rest.tid > refused_tid and now < until:
                 return self._build_failure(caller)
             margins = 0 if any(record.blob.upload_id and record.blob.size for record in records) else 1
-            if margins and parts is None and not self._fits(size, margins=1) and self._is_shrinking(records):
-                margins = 2
+            if margins and parts is None and not self._fits(size, margins=1):
+                if (replaced := self._measure_replaced(records)) is None:
+                    return busy("the leader is still checking whether the transaction fits into the quota")
+                if sum(len(record.data) for record in records) < replaced:
+                    margins = 2
             problem = self._check(caller, transaction_id, size, now, margins=margins)
             if rest.tid:
                 self._refused_restore = rest.tid, now + REFUSAL_SECONDS if problem else 0.0
@@ -115,15 +124,39 @@ class QuotaGuard:
         self._admitted[transaction_id] = size
         return None
 
-    def _is_shrinking(self, records: list[pb.NewRecord]) -> bool:
-        """Return whether the records are smaller in total than the revisions that they replace."""
-        growth = 0
-        for record in records:
-            growth += len(record.data)
-            if any(record.base_serial):
-                with suppress(KeyError):
-                    growth -= self._engine.reader.data_size(record.oid, record.base_serial)
-        return growth < 0
+    def _measure_replaced(self, records: list[pb.NewRecord]) -> int | None:
+        """Return the total size of the revisions that the records replace.
+
+        Returns None if one time slice is too short. The lookups then continue, and a retry finds their result.
+        """
+        keys, sizes = (
+            [each.oid + each.base_serial for each in records if any(each.base_serial)],
+            self._replaced_sizes,
+        )
+        if not keys:
+            return 0
+        if (joined := b"".join(keys)) not in sizes:
+            if len(sizes) >= _MAX_REMEMBERED_SIZES:
+                if sizes[oldest := next(iter(sizes))] is None:
+                    return None
+                del sizes[oldest]
+            sizes[joined] = None
+            self._add_sizes(joined, keys, 0)
+        return None if sizes[joined] is None else sizes.pop(joined)
+
+    def _add_sizes(self, joined: bytes, remaining: list[bytes], total: int) -> None:
+        budget = self._engine.state.time_budget
+        while remaining and self._driver.node.running:  # a stopped node closes its store
+            key = remaining.pop()
+            try:
+                with suppress(KeyError, DatabaseDropped):
+                    total += self._engine.reader.data_size(key[:8], key[8:])
+            except EngineError as error:
+                self._driver.fail(error)
+            if remaining and budget.is_spent():
+                budget.checks.defer(partial(self._add_sizes, joined, remaining, total))
+                return
+        self._replaced_sizes[joined] = total
 
     def _check(
         self, caller: Caller, transaction_id: bytes, size: int, now: float, *, margins: int
