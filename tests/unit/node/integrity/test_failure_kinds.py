@@ -1,6 +1,6 @@
 """Each kind of storage failure against reads, `verify`, `status`, the alerts' metrics and the exit code.
 
-Root can read every file, so a mock of `os.open` provides the errors. `test_errors` provokes the real ones.
+Root can read every file, so a mock of `os.open` provides the errors. `test_rocksdb_errors` provokes the real ones.
 """
 
 import errno

@@ -9,10 +9,11 @@ from pathlib import Path
 import pytest
 
 from tests.campaigns.nemesis.disk import DiskError, compile_shim
-from tests.support.privileges import UNPRIVILEGED
 
-pytestmark = [pytest.mark.integration, pytest.mark.skipif(sys.platform != "linux", reason="needs LD_PRELOAD")]
-ROOT = Path(__file__).parents[5]
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs LD_PRELOAD")
+ROOT = Path(__file__).parents[3]
+#: Makes file permissions apply to root too.
+UNPRIVILEGED = ["setpriv", "--bounding-set=-all", "--inh-caps=-all"] if os.geteuid() == 0 else []
 
 #: By operation, fault and file.
 KINDS = {
@@ -56,6 +57,6 @@ def test_each_failure_of_the_real_library_gets_its_kind(tmp_path):
         "NEMESIS_DISK": str(tmp_path),
         "NEMESIS_TRIGGER": str(tmp_path / "trigger"),
     }
-    command = [*UNPRIVILEGED, sys.executable, "-m", "tests.unit.node.engine.store.provoked_errors", *KINDS]
+    command = [*UNPRIVILEGED, sys.executable, "-m", "tests.e2e.cluster.provoked_errors", *KINDS]
     found = json.loads(subprocess.check_output(command, cwd=ROOT, env=os.environ | variables, timeout=120))
     assert not {case: found[case] for case, kind in KINDS.items() if found[case][0] != kind}

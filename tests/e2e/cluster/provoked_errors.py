@@ -1,4 +1,4 @@
-"""Provokes failures of the real RocksDB, and prints their kinds. `test_errors` runs this program."""
+"""Provokes failures of the real RocksDB, and prints their kinds. `test_rocksdb_errors` runs this program."""
 
 import json
 import os
