@@ -20,7 +20,7 @@ def check_copied_namespace(objects: Release) -> None:
         for pod in objects.pods():
             _copy_volume(objects, staging, f"data-{pod}")
         for manifest in json.loads(objects.sh(f"kubectl get {KINDS} -o json"))["items"]:
-            if manifest["metadata"]["name"].startswith(objects.name):
+            if manifest["kind"] == "Secret" or manifest["metadata"]["name"].startswith(objects.name):
                 _create_copy(staging, manifest)
         staging.sh(f"kubectl create job verify --from=cronjob/{objects.fullname}-verify")
         for name in (*before, "job/verify"):
