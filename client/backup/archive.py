@@ -87,6 +87,8 @@ MANIFEST_REFRESH_SECONDS = 60.0
 LISTING_LIFETIME_SECONDS = 300.0
 #: The latest segments that a run has written stay in memory up to this total size, for its next merges.
 MAX_RETAINED_SEGMENT_BYTES = 2 << 20
+#: A publication fails after this many listings without the manifest that has taken its number.
+MAX_STALE_LISTINGS = 20
 _MANIFEST = re.compile(rf"{MANIFEST}(\d{{12}})\.json")
 _TIME_ZONE_HINT = "Times are in UTC unless they include a time zone"
 #: Lowercase names of entries that operating systems create. A location with only these and hidden files counts as
@@ -272,6 +274,7 @@ class Archive:
 
         If another run publishes first, `change` is called again. If it returns None, nothing is published.
         """
+        stale_listings = 0
         while True:
             # A free number does not prove that the manifest is current: a cleanup may have deleted its successor,
             # or another disk may be mounted now.
@@ -295,6 +298,9 @@ class Archive:
                 return
             if (latest := self.read_latest_manifest()) is not None:
                 self._adopt(latest)
+            stale_listings += self.manifest.number < new.number
+            if stale_listings >= MAX_STALE_LISTINGS:
+                raise Unavailable(f"{self.store.name}/{new.file_name} exists, but is not listed yet. Try again")
 
     def _confirm_publication(self) -> None:
         """Raise Unavailable if the new manifest's number may have been free only because of a cleanup."""

@@ -319,6 +319,7 @@ SAFETY_AREAS = (
             """proto/stores ops/backups/test_locations ops/backups/test_object_store*
             ops/backups/test_concurrent_requests ops/backups/test_store_differences""",
         ),
+        Group("client/backup/announcements", "ops/backups/test_cleanup*"),
         Group("client/backup/uploads", "ops/backups/test_failed_uploads"),
         Group("proto/stores/validation", "ops/backups/test_store_differences"),
         Group(
