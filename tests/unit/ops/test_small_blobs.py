@@ -54,7 +54,7 @@ def test_a_backup_downloads_only_the_blobs_that_pages_do_not_bring(db, downloads
             return 0
         with monkeypatch.context() as patch:
             patch.setattr(Blobs, "load_blob", lambda *_: (bytes(10_000), 0, 0))
-            return add_blob_data(engine, page, max_bytes)
+            return (yield from add_blob_data(engine, page, max_bytes))
 
     if node != "current":
         monkeypatch.setattr(handlers, "_add_blob_data", mock_add_blob_data)
