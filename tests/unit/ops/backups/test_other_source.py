@@ -128,6 +128,19 @@ def test_a_job_that_dies_right_after_it_has_published_does_not_delay_its_success
     assert WAITING not in site.back_up(site.original)
 
 
+def test_an_original_that_waits_for_an_early_clone_says_so_and_continues_once_the_clone_stops(site):
+    clone = site.clone(age=10)
+    site.back_up(clone)
+    site.clock.advance(80)
+    site.back_up(clone)
+    site.edit(site.original, "production", "")
+    assert WAITING in site.back_up(site.original, status=1)
+    assert WAITING in str(run_json("status", site.original.addresses))
+    site.clock.advance(290)
+    site.back_up(site.original)
+    assert site.read_backup() == "production"
+
+
 def test_an_idle_clone_does_not_stop_a_scheduled_backup(site):
     site.interval = "1h"
     site.back_up(site.original)
