@@ -164,12 +164,12 @@ def prune(
             return
     try:
         with track_reads(archive, "finding obsolete files"):
-            delete_files(archive, find_obsolete_files(archive, limit_time(clock), with_blobs=True), verifier)
-        archive.store.remove_partial_files()
+            _delete_obsolete_files(archive, limit_time(clock), verifier)
     except DAMAGE_ERRORS as error:
         raise _prune_failed(archive, error) from error
     except Exception as error:
-        _report_incomplete(f"cannot delete obsolete backup files; a later prune tries again: {error}")
+        advice = ". Free 1 MiB, so that the prune can announce its deletions" if _is_out_of_space(error) else ""
+        _report_incomplete(f"cannot delete obsolete backup files; a later prune tries again: {error}{advice}")
     manifest = archive.manifest
     plan, _, delay = _plan(archive, keep, now, keep_from)
     dropped = [part for part in manifest.parts if part not in plan.kept]
@@ -207,6 +207,21 @@ def prune(
             raise _prune_failed(archive, error, plan) from error
         raise
     _record_delay(archive, delay)
+
+
+def _delete_obsolete_files(archive: Archive, now: float, verifier: Verifier) -> None:
+    def delete(*, with_blobs: bool) -> None:
+        delete_files(archive, find_obsolete_files(archive, now, with_blobs=with_blobs), verifier)
+        archive.store.remove_partial_files()
+
+    try:
+        delete(with_blobs=True)
+    except BackupError as error:
+        if not _is_out_of_space(error):
+            raise
+        # Only the deletion of blobs needs a new manifest, so deleting the other files can make room for it.
+        delete(with_blobs=False)
+        delete(with_blobs=True)
 
 
 def _report_incomplete(problem: str) -> None:
@@ -370,7 +385,7 @@ def _max_bytes(plan: Plan) -> int:
     return sum(part.size for part in {each.part for each in plan.rewritten})
 
 
-def _is_out_of_space(error: BackupError) -> bool:
+def _is_out_of_space(error: Exception) -> bool:
     return isinstance(error.__cause__, OSError) and error.__cause__.errno in (errno.ENOSPC, errno.EDQUOT)
 
 

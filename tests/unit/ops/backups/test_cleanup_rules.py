@@ -1,5 +1,6 @@
 """Which files a cleanup deletes, and what it verifies first. The backups have no database."""
 
+import errno
 import os
 from unittest.mock import Mock
 
@@ -278,3 +279,26 @@ def test_interrupted_prunes_stay_announced_in_a_manifest_of_bounded_size(tmp_pat
     manifest = Archive(DirectoryStore(tmp_path)).manifest
     assert all(is_announced(manifest.deleting, name) for name in names)
     assert archive.store.stat(manifest.file_name).size < 16_000
+
+
+@pytest.mark.parametrize("obsolete", ["manifest", "segment", "partial file", "nothing else"])
+def test_a_prune_on_a_full_disk_makes_room_for_its_announcement(tmp_path, monkeypatch, caplog, obsolete):
+    """The mock disk has no space for more files than it has at the start."""
+
+    def mock_sync(descriptor):
+        if len(list(tmp_path.rglob("*"))) > capacity:
+            raise OSError(errno.ENOSPC, "No space left on device")
+
+    archive = make_archive(tmp_path)
+    add_segment(archive, [[Revision(Z64, b"root")]])
+    blob = set_time(archive, blob_name(store_blob(archive, b"logo").digest), 0)
+    if obsolete == "manifest":
+        monkeypatch.setattr(cleanup, "MIN_RETAINED_MANIFESTS", 1)
+        for _, file in archive.list_manifests():
+            set_time(archive, file.name, 1)
+    elif obsolete != "nothing else":
+        create(archive, segment_name(0) if obsolete == "segment" else ".new.00000000", 0)
+    capacity = len(list(tmp_path.rglob("*")))
+    monkeypatch.setattr("raftstorage.proto.stores.directory.sync", mock_sync)
+    prune.prune(archive, prune.Retention(days=1), keep_from=Z64)
+    assert bool(archive.store.stat(blob.name)) == ("Free 1 MiB" in caplog.text) == (obsolete == "nothing else")
