@@ -149,3 +149,16 @@ def test_databases_of_a_cluster_share_one_wait_for_a_leader(monkeypatch, cluster
     assert second.fetch(cluster_id, 60) == (tid if is_asking else b"")
     answer(*unanswered)
     assert second.fetch(cluster_id, 60) == tid
+
+
+def test_a_fenced_database_does_not_make_the_others_skip_an_election(monkeypatch):
+    """The fenced database's query stays unanswered, even while its cluster has a leader."""
+
+    def answer(result):
+        result.set_result((pb.Event(read_point=pb.ReadPoint(last_tid=b"t" * 8)), "node"))
+
+    monkeypatch.setattr(latest_tid, "LATEST_TID_WAIT_SECONDS", 0.01)
+    fenced = LatestTidQuery(bytes, lambda result: None, lambda send: send(), ReplicaTable(), lambda: True)
+    primary = LatestTidQuery(bytes, answer, lambda send: send(), ReplicaTable())
+    assert fenced.fetch("shared", timeout=0) == b""
+    assert primary.fetch("shared", 60) == b"t" * 8
