@@ -1,0 +1,73 @@
+"""Reads return the same data wherever their time slices end. The oracle is the same read without a deadline."""
+
+from __future__ import annotations
+
+import random
+from itertools import islice
+
+import pytest
+from raftstorage.node.engine.types import append_page
+from raftstorage.node.service.reads import handlers
+from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.tids import next_tid
+
+from tests.support.engine_commands import entry, p64
+from tests.support.engines import MemoryEngine
+from tests.unit.node.engine.random_commands import generate_commands
+
+
+def finish(steps) -> pb.Event:
+    while True:
+        try:
+            next(steps)
+        except StopIteration as end:
+            return end.value
+
+
+def read_transactions(engine, **fields):
+    request, found = pb.ReadTransactions(**fields), []
+    while True:
+        response = finish(handlers.read_transactions(engine, request)).transactions
+        append_page(found, response.transactions[:], request.position)
+        if not response.more:
+            return found
+        request.start, request.position = response.next or next_tid(found[-1].tid), response.position
+
+
+def read_current_records(engine, **fields):
+    request, found = pb.CurrentRecords(**fields), []
+    while True:
+        page = finish(handlers.current_records(engine, request)).current
+        found += page.records
+        if not page.next:
+            return found
+        request.start = page.next
+
+
+def read_everything(engine, seed):
+    rng, before = random.Random(seed), next_tid(engine.last_tid)
+    flags = {name: rng.random() < 0.5 for name in ("in_pieces", "with_ids", "only_oids")}
+    max_bytes, oids = rng.choice([0, 100, 3000]), [p64(n) for n in rng.sample(range(100), 40)]
+    return (
+        read_transactions(engine, max_bytes=max_bytes, **flags),
+        read_current_records(engine, max_bytes=max_bytes, before=before),
+        finish(handlers.transaction_log(engine, pb.TransactionLog(count=rng.randint(1, 30)))).heads.transactions,
+        finish(handlers.history(engine, pb.History(oid=oids[0], size=rng.randint(1, 5)))),
+        finish(handlers.load_many(engine, pb.LoadMany(oids=oids, before=before))),
+    )
+
+
+@pytest.mark.parametrize("spent_share", [0.3, 1])
+def test_time_changes_no_read(request, spent_share):
+    rng, engine = random.Random(request.config.getoption("--seed")), MemoryEngine()
+    budget = engine.state.time_budget
+    budget.clock = rng.random
+    for index, command in enumerate(islice(generate_commands(rng, engine), 120), 1):
+        engine.databases.apply([entry(index, command.SerializeToString())])
+        engine.packs.pack_step(20)
+        if index % 15 == 0:
+            budget.deadline, seed = None, rng.random()
+            expected = read_everything(engine, seed)
+            budget.deadline = 1 - spent_share
+            assert read_everything(engine, seed) == expected
+    assert expected[0]
