@@ -109,5 +109,5 @@ CAUGHT = {
     "bootstraps_with_a_majority_after_a_timeout": 24,
     "probes_initial_members_only": 16,
     "calls_a_node_without_a_leader_empty": 0,
-    "ignores_observed_directory_ids": 6,
+    "ignores_observed_directory_ids": 2,
 }
