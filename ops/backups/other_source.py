@@ -2,7 +2,7 @@
 
 Until either side commits, the backup is an earlier state of both, so its history cannot tell them apart. But an
 idle continuous backup refreshes its manifest every minute, and reports to its own cluster first. A refresh that
-this cluster has not heard of was therefore made for another copy of it.
+was not reported to this cluster was therefore made for another copy of it.
 """
 
 from __future__ import annotations
