@@ -234,7 +234,7 @@ def test_copied_directory_cannot_impersonate_a_running_member(cluster: LocalClus
     eventually(lambda: all(connected()), "the other nodes to reconnect to the node")
     with assert_membership_unchanged(cluster), claim(cluster, number, disk_directory / "copy") as node:
         status, line = node.wait_for_exit()
-        assert (status, "another copy has run since" in line) == (5, True), line
+        assert (status, "which is already running at" in line) == (5, True), line
     assert cluster.is_running(victim)
 
 
