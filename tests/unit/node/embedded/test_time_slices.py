@@ -1,0 +1,46 @@
+"""An embedded database makes progress when its own thread and committing threads both exhaust time slices."""
+
+import subprocess
+import sys
+
+import pytest
+
+# The program runs in a process of its own, because a thread that spins under the loop's lock cannot be stopped.
+PROGRAM = """
+import sys
+from concurrent.futures import ThreadPoolExecutor
+import ZODB
+from persistent.mapping import PersistentMapping
+from raftstorage.client import ClientStorage
+from raftstorage.node.engine import time_budget
+
+time_budget.SLICE_SECONDS = 0.0
+db = ZODB.DB(ClientStorage(sys.argv[1], cache_size=0))
+size = int(sys.argv[2])
+with db.transaction() as connection:
+    connection.root.groups = [[PersistentMapping(count=0) for _ in range(size)] for _ in range(3)]
+
+def write(number):
+    commits = 0
+    while commits * size < 1000 and not (commits and packs.done()):
+        with db.transaction() as connection:
+            for counter in connection.root.groups[number]:
+                counter["count"] += 1
+        commits += 1
+    return commits
+
+with ThreadPoolExecutor(4) as threads:
+    packs = threads.submit(lambda: [db.pack() for _ in range(5)])
+    commits = list(threads.map(write, range(3)))
+    packs.result()
+db.cacheMinimize()
+with db.transaction() as connection:
+    for group, expected in zip(connection.root.groups, commits):
+        assert [counter["count"] for counter in group] == [expected] * size
+db.close()
+"""
+
+
+@pytest.mark.parametrize("objects_per_commit", [1, 40])
+def test_commits_and_packs_finish_although_every_slice_closes_its_lane(db_address, objects_per_commit):
+    subprocess.run([sys.executable, "-c", PROGRAM, db_address, str(objects_per_commit)], check=True, timeout=60)
