@@ -41,6 +41,7 @@ db.close()
 """
 
 
+@pytest.mark.integration
 @pytest.mark.parametrize("objects_per_commit", [1, 40])
 def test_commits_and_packs_finish_although_every_slice_closes_its_lane(db_address, objects_per_commit):
     subprocess.run([sys.executable, "-c", PROGRAM, db_address, str(objects_per_commit)], check=True, timeout=60)
