@@ -9,11 +9,19 @@ import pytest
 PROGRAM = """
 import sys
 from concurrent.futures import ThreadPoolExecutor
+from contextvars import copy_context
 import ZODB
 from persistent.mapping import PersistentMapping
 from raftstorage.client import ClientStorage
 from raftstorage.node.engine import time_budget
+from raftstorage.proto.util.event_loop import InlineEventLoop
 
+# Force the rare order: every lane reopens in the loop's own thread, as if that thread had closed the lane.
+def call_soon(loop, callback, *args, context=None, original=InlineEventLoop.call_soon):
+    is_lane = isinstance(getattr(callback, "__self__", None), time_budget.Lane)
+    return original(loop, callback, *args, context=copy_context() if is_lane else context)
+
+InlineEventLoop.call_soon = call_soon
 time_budget.SLICE_SECONDS = 0.0
 db = ZODB.DB(ClientStorage(sys.argv[1], cache_size=0))
 size = int(sys.argv[2])
