@@ -126,6 +126,15 @@ SAFETY_AREAS = (
             node/shutdown""",
         ),
         Group(
+            "node/engine/store/errors node/engine/types",
+            "node/engine/store node/engine/test_engine* node/integrity/test_failure_kinds",
+        ),
+        Group(
+            "node/engine/prefetch node/engine/time_budget",
+            """node/service/test_cold_store node/service/test_sliced_reads_model node/replica/test_apply*
+            node/embedded/test_time_slices""",
+        ),
+        Group(
             "node/engine/store/bounded_scan",
             "node/engine/store/test_bounded_scan_model node/engine/test_deleted_data",
         ),
@@ -209,6 +218,7 @@ SAFETY_AREAS = (
             """node/membership node/peers/test_handshake node/peers/test_transport
             node/peers/test_transport_membership node/test_node_initial_members node/test_node_removed""",
         ),
+        Group("node/peers/stream", "node/peers"),
     ),
     Area(
         "integrity",
@@ -320,6 +330,7 @@ SAFETY_AREAS = (
             ops/backups/test_concurrent_requests ops/backups/test_store_differences""",
         ),
         Group("client/backup/announcements", "ops/backups/test_cleanup*"),
+        Group("ops/backups/other_source", "ops/backups/test_other_source"),
         Group("client/backup/uploads", "ops/backups/test_failed_uploads"),
         Group("proto/stores/validation", "ops/backups/test_store_differences"),
         Group(
