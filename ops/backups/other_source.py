@@ -1,15 +1,15 @@
 """Keeps a clone of a cluster from taking over the original's continuous backup.
 
 Until either side commits, the backup is an earlier state of both, so its history cannot tell them apart. But an
-idle continuous backup refreshes its manifest every minute, and reports to its own cluster first. A refresh that
-was not reported to this cluster was therefore made for another copy of it.
+idle continuous backup refreshes its manifest every minute, and records there the latest report that its cluster
+has acknowledged. If this cluster lacks that report, another copy of the cluster must have received it.
 """
 
 from __future__ import annotations
 
 from contextlib import suppress
 
-from raftstorage.client.backup.archive import IDLE_PUBLISH_INTERVAL_SECONDS, Archive
+from raftstorage.client.backup.archive import Archive
 from raftstorage.client.backup.stores import Unavailable
 from raftstorage.client.cluster import Cluster
 from raftstorage.client.cluster.calls.admin import (
@@ -29,10 +29,8 @@ MAX_CONTINUOUS_INTERVAL_SECONDS = 60
 #: The other copy counts as gone when its last refresh is older than the second value. The first value allows for a
 #: clock that is behind. Together, they keep every wait below five minutes.
 MIN_REFRESH_AGE_SECONDS, MAX_REFRESH_AGE_SECONDS = -30.0, 240.0
-#: How much later than the last report a manifest of this cluster's own job can be. An idle refresh is reported
-#: first. New transactions are reported after they are saved, so the last report may be from the previous round.
-MAX_UNREPORTED_IDLE_SECONDS = 1.0
-MAX_UNREPORTED_SAVE_SECONDS = IDLE_PUBLISH_INTERVAL_SECONDS + MAX_CONTINUOUS_INTERVAL_SECONDS
+#: After a failover, a newer report can have an earlier time, because the new leader's clock may be behind.
+MAX_CLOCK_STEP_SECONDS = 1.0
 
 
 class OtherSource(Unavailable):
@@ -56,7 +54,7 @@ def require_only_source(archive: Archive, cluster: Cluster) -> None:
 
 
 def _find_overtaken_report(archive: Archive, cluster: Cluster) -> Subscription | None:
-    """Return a continuous backup's latest report to this cluster, if its manifest was written after that."""
+    """Return a continuous backup's latest report to this cluster, if its manifest records a later report."""
     manifest = archive.manifest
     if manifest.history != cluster.history:  # another site, which has its own reports, wrote the manifest
         return None
@@ -66,5 +64,4 @@ def _find_overtaken_report(archive: Archive, cluster: Cluster) -> Subscription |
     if not any(0 < each.interval <= MAX_CONTINUOUS_INTERVAL_SECONDS for each in reports):
         return None
     latest = max(reports, key=lambda each: each.time)
-    margin = MAX_UNREPORTED_IDLE_SECONDS if latest.tid == manifest.last else MAX_UNREPORTED_SAVE_SECONDS
-    return latest if manifest.database_time > latest.time + margin else None
+    return latest if manifest.reported_at > latest.time + MAX_CLOCK_STEP_SECONDS else None

@@ -184,14 +184,15 @@ class SubscriptionRefused(ClusterError):
     """The cluster refused a subscription request. The message gives the reason."""
 
 
-def subscribe(cluster: Cluster, name: str, tid: bytes, interval: float = 0.0) -> None:
+def subscribe(cluster: Cluster, name: str, tid: bytes, interval: float = 0.0) -> float:
     """Record that subscriber `name` has all transactions up to `tid`. A zero tid registers a new subscriber.
 
     `name` has up to 100 printable characters. `interval` is the seconds between the subscriber's runs, or 0 if
     they are unknown. Like the other subscription functions, it raises SubscriptionRefused and the errors of
-    `Cluster.call_leader`.
+    `Cluster.call_leader`. Returns the time that the cluster has recorded for the report.
     """
-    _send_subscribe(cluster, pb.Subscribe(name=name, tid=tid, interval=math.ceil(min(interval, 1 << 31))))
+    reply = _send_subscribe(cluster, pb.Subscribe(name=name, tid=tid, interval=math.ceil(min(interval, 1 << 31))))
+    return next((each.time / 1000 for each in reply.subscriptions if each.name == name), 0.0)
 
 
 def report_test_restore(cluster: Cluster, name: str, seconds: float, problem: str = "") -> None:
@@ -281,10 +282,10 @@ def get_clock_and_site_role(cluster: Cluster) -> tuple[float, SiteRole]:
     return max((each.time for each in found.subscriptions), default=0) / 1000, cluster.site.role
 
 
-def _send_subscribe(cluster: Cluster, request: pb.Subscribe) -> None:
+def _send_subscribe(cluster: Cluster, request: pb.Subscribe) -> pb.Subscriptions:
     if not cluster.supports_level(SUBSCRIPTIONS_LEVEL):
         raise SubscriptionRefused("a node is too old to support subscriptions: upgrade all nodes")
     try:
-        cluster.call_leader(Call("subscribe", request))
+        return cluster.call_leader(Call("subscribe", request))[0].subscriptions
     except RequestRefused as refused:
         raise SubscriptionRefused(f"subscription {request.name!r}: {refused.failure.message}") from refused

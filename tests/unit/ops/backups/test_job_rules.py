@@ -40,7 +40,7 @@ def world(tmp_path, monkeypatch):
     archive, cluster = make_archive(tmp_path, 2, 2, checked=NOW, packed=tid(2)), Mock(history="timeline")
     world = SimpleNamespace(mocks=mocks, check=check, archive=archive, cluster=cluster, saved=Progress(LAST, 1))
 
-    def back_up(archive, cluster, on_segment, on_bytes, before_refresh):
+    def back_up(archive, cluster, on_segment, on_bytes, repeat_report, reported_at):
         if world.saved.transactions:
             on_segment(world.saved)
         return world.saved

@@ -1,5 +1,6 @@
 """A block-level clone does not take over a continuous backup. A mock clock lets the minutes pass."""
 
+import shutil
 from contextlib import ExitStack, closing
 from unittest import mock
 
@@ -8,6 +9,7 @@ import ZODB
 from raftstorage.client import ClientStorage
 from raftstorage.client.backup.archive import Archive
 from raftstorage.client.backup.locations import open_store
+from raftstorage.client.errors import ClientDisconnected
 from raftstorage.ops import retries
 from raftstorage.ops.backups.job import open_backup_job
 
@@ -41,11 +43,11 @@ class Site(ExitStack):
         options = "--cluster", nodes.addresses, "--all", "--expect-every", self.interval
         return run("backup", self.backup, *options, status=status)
 
-    def clone(self, age):
+    def clone(self, age, copy=copy_volume):
         """Take a snapshot, let the original's backup run `age` seconds later, and start the clone."""
         self.original.run(self.original.nodes[1].driver.flush())
         source, target = self.original.options[1].directory, self.directory / "clone"
-        self.original.call(lambda: copy_volume(source, target / "node-1"))
+        self.original.call(lambda: copy(source, target / "node-1"))
         self.back_up(self.original)
         self.clock.advance(age)
         self.back_up(self.original)
@@ -82,7 +84,7 @@ def site(tmp_path, monkeypatch):
 )
 def test_the_backup_stays_with_the_original(site, unsaved, by_original, by_clone):
     site.edit(site.original, "unsaved", *unsaved)
-    clone = site.clone(age=140 if unsaved else 80)
+    clone = site.clone(age=80)
     site.edit(site.original, "meanwhile", *by_original)
     site.back_up(site.original)
     site.edit(clone, "staging", *by_clone)
@@ -116,16 +118,36 @@ def test_a_restored_cluster_waits_while_the_original_runs_and_then_less_than_fiv
 def test_a_job_that_dies_right_after_it_has_published_does_not_delay_its_successor(site, changed):
     publish = Archive.publish
 
-    def publish_and_die(*arguments, **options):
-        publish(*arguments, **options)
-        raise KeyboardInterrupt
+    def publish_and_die(archive, change):
+        number = archive.manifest.number
+        publish(archive, change)
+        if archive.manifest.number > number:  # a run's first call publishes nothing
+            raise KeyboardInterrupt
 
     with site.open_job(site.original) as job:
-        site.clock.advance(80)
+        site.clock.advance(200)
         site.edit(site.original, "changed", *changed)
         with mock.patch.object(Archive, "publish", publish_and_die), pytest.raises(KeyboardInterrupt):
             job.run()
     assert WAITING not in site.back_up(site.original)
+
+
+@pytest.mark.parametrize("changed", [(), ("",)], ids=["idle", "busy"])
+def test_a_job_whose_reports_fail_does_not_delay_its_successor(site, changed):
+    with site.open_job(site.original) as job:
+        site.clock.advance(200)
+        site.edit(site.original, "changed", *changed)
+        with mock.patch("raftstorage.ops.backups.job.subscribe", side_effect=ClientDisconnected("a mock outage")):
+            job.run()
+    assert WAITING not in site.back_up(site.original)
+
+
+def test_a_cluster_that_has_adopted_the_backup_does_not_wait(site):
+    copy = site.clone(age=80, copy=shutil.copytree)
+    site.edit(copy, "recovered", "")
+    run("backup", "adopt", site.backup, "--yes", "--cluster", copy.addresses)
+    site.back_up(copy)
+    assert site.read_backup() == "recovered"
 
 
 def test_an_original_that_waits_for_an_early_clone_says_so_and_continues_once_the_clone_stops(site):
