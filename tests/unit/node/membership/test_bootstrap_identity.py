@@ -8,6 +8,7 @@ from dataclasses import replace
 from unittest.mock import AsyncMock, Mock
 
 import pytest
+from raftstorage.node.datadir.clone_detection import record_proven_copy, record_start
 from raftstorage.node.datadir.identity import DirectoryError, NodeDirectory, NodeIdentity
 from raftstorage.node.membership import bootstrap
 from raftstorage.node.membership.join import ensure_directory_id
@@ -162,3 +163,30 @@ def test_a_restored_database_founds_a_cluster_only_when_all_other_nodes_are_empt
         check(options, {"b:1": empty}, {"b:1": empty, "c:1": pb.IdentifyReply(cluster_id=OTHER)})
     with pytest.raises(DirectoryError, match="Give all nodes --rejoin"):
         check(replace(options, rejoin=False))
+
+
+@pytest.mark.parametrize(
+    ("options", "own", "running", "is_refused"),
+    [
+        ("none", OURS, OURS, True),
+        ("none", OURS, OTHER, False),
+        ("none", "", "", False),  # two directories without an id need not be copies
+        ("learner", OURS, OURS, False),  # port 0 is no address to ask
+    ],
+)
+def test_a_member_does_not_start_if_it_already_runs_at_its_address(
+    directory, network, options, own, running, is_refused
+):
+    directory.claim(JOINED)
+    directory.metadata = replace(directory.metadata, identity=replace(JOINED, instance=own))
+    network.identify_nodes.return_value = {OPTIONS[options]["listen"]: pb.IdentifyReply(instance=running)}
+    with pytest.raises(DirectoryError, match="already running") if is_refused else nullcontext():
+        assert resolve(directory, options).node_id == JOINED.node_id
+
+
+def test_a_proven_copy_does_not_start_even_if_the_original_is_unreachable(directory, network):
+    directory.claim(JOINED)
+    record_start(directory.path)
+    record_proven_copy(directory.path)
+    with pytest.raises(DirectoryError, match="is a copy of node 7"):
+        resolve(directory, "none")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pytest
+from raftstorage.node.raft.tracker import PeerProgress, ProgressState
 from raftstorage.node.raft.types import MessageType
 
 from tests.unit.node.raft.one_node import deliver_message, sent_by
@@ -53,3 +54,24 @@ def test_a_new_link_does_not_hide_a_stall(raft: Cluster) -> None:
     raft[1].record_new_link(2)
     deliver_message(raft, ACK, 2, 1, log_index=4)
     assert raft[1].progress()[2].stalled_ticks == 3
+
+
+def test_a_new_link_of_a_follower_or_to_a_stranger_sends_nothing(raft: Cluster) -> None:
+    for node, peer in (2, 3), (1, 9):
+        raft[node].record_new_link(peer)
+        raft.pump(node)
+    assert not raft.in_flight
+
+
+def test_a_lost_append_is_no_rollback(raft: Cluster) -> None:
+    raft.propose(1, b"d", b"e")
+    sent_by(raft)
+    (append,) = deliver_message(raft, ACK, 2, 1, reject=True, log_index=5, hint_index=4, hint_term=1)
+    assert (append.log_index, raft[1].take_rollbacks()) == (4, {})
+
+
+@pytest.mark.parametrize(("match", "state"), [(0, ProgressState.PROBE), (4, ProgressState.SNAPSHOT)])
+def test_a_new_link_restarts_neither_the_first_probe_nor_a_snapshot(match: int, state: ProgressState) -> None:
+    peer = PeerProgress(next=100, match=match, state=state)
+    peer.forget_match(commit_index=99)
+    assert (peer.next, peer.match, peer.state) == (100, 0, state)
