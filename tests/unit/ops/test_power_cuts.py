@@ -4,6 +4,7 @@ import errno
 import os
 import shutil
 from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
 from unittest import mock
 
@@ -11,6 +12,8 @@ import pytest
 import ZODB
 from raftstorage.client import Blob
 from raftstorage.client import open as open_database
+from raftstorage.client.backup.announcements import announce
+from raftstorage.client.backup.manifest import blob_name
 from raftstorage.ops.backups import writer
 from raftstorage.ops.connect.clusters import open_cluster
 from raftstorage.ops.local import LocalCluster
@@ -27,6 +30,7 @@ from ZODB.FileStorage import FileStorage
 from tests.support.blob_tier import Site, run
 from tests.support.in_process import start_nodes
 from tests.support.power_cuts import PowerCutModel
+from tests.unit.ops.backups.segments import make_archive, store_blob
 from tests.unit.ops.transfer.histories import copy_between, write_history
 
 pytestmark = pytest.mark.integration
@@ -81,6 +85,15 @@ def test_backup_publishes_only_durable_files(disk, source, tmp_path, monkeypatch
         run("backup", backup, "--cluster", source)
         assert manifests
         assert losses + disk.find_losses() == []
+
+
+def test_only_an_announced_blob_gets_a_spare_and_the_spare_is_durable(disk):
+    archive = make_archive(disk.root)
+    digests = [store_blob(archive, data).digest for data in (b"announced", b"other")]
+    archive.store.flush()
+    archive.save_spares(replace(archive.manifest, deleting=announce({}, "id", [blob_name(digests[0])])), digests)
+    assert [each.read_bytes() for each in disk.root.glob("blobs/*/*-*")] == [b"announced"]
+    assert disk.find_losses() == []
 
 
 def test_repaired_blob_is_durable(disk, source):

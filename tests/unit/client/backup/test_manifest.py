@@ -4,6 +4,7 @@ import json
 from dataclasses import fields, replace
 
 import pytest
+from raftstorage.client.backup.announcements import encode_bitmap
 from raftstorage.client.backup.manifest import (
     Manifest,
     NoSuchMoment,
@@ -51,6 +52,7 @@ def test_every_field_is_stored(tmp_path):
         {"recorded": {"epochs": [1]}},
         {"wrong_periods": [[]]},
         {"name_record": [1]},
+        {"deleting": {"id": encode_bitmap(b"too short")}},
     ],
     ids=str,
 )

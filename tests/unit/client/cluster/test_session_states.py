@@ -487,6 +487,13 @@ def test_answers_and_working_notices_count_as_responses_but_invalidations_do_not
     assert (net.replica.response_count, answers) == (2, [answer])
 
 
+def test_only_a_progress_notice_replaces_the_advancing_transactions(net):
+    net.start()
+    net.respond(pb.Event(ping={"advancing_ids": [b"id"]}), pb.Event(ping={}))
+    net.respond(pb.Event(id=99, ping={"advancing_ids": [b"other"]}), pb.Event())
+    assert (net.replica.advancing_ids, net.replica.response_count) == ({b"id"}, 2)
+
+
 def test_the_backoff_before_dialing_can_be_ended(net):
     net.answers[NODE] = OSError("refused")
     connection = net.start()

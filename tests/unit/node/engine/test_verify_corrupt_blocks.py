@@ -5,13 +5,14 @@ from __future__ import annotations
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from raftstorage.node.engine.engine import TRANSACTION_ID_RETENTION
 from raftstorage.node.engine.store.rocksdb import RocksStore
-from raftstorage.node.engine.types import EngineError
+from raftstorage.node.engine.types import EngineAccessError, EngineError, TableCorrupt
 from raftstorage.node.engine.verify import scan_batches
 
 from tests.support.engine_commands import change, feed, in_fragments, p64
@@ -156,3 +157,25 @@ def test_flipped_byte_in_a_rocksdb_file(tmp_path: Path, part: int) -> None:
     assert named == [
         f"object {p64(number).hex()} of transaction {p64(number // 100 * 100 + 10).hex()}" for number in lost
     ]
+
+
+@pytest.mark.parametrize(
+    ("kinds", "reported"),
+    [
+        ((EngineError, EngineError), ["first"]),
+        ((EngineError, TableCorrupt), ["second"]),
+        ((TableCorrupt, TableCorrupt), ["first"]),
+        ((EngineAccessError, EngineAccessError), ["first"]),
+        ((EngineAccessError, EngineError), ["second", "first"]),
+    ],
+)
+def test_a_scan_keeps_the_first_failure_of_each_kind_but_prefers_a_corrupt_table(monkeypatch, kinds, reported):
+    """A report about a table pauses compactions, so no earlier finding may hide it."""
+    engine = StoreEngine(MemoryStore())
+    feed(engine, *in_fragments(bytes(16), 10, change(1, 2)))
+    mock_read = Mock(side_effect=[kinds[0]("first"), kinds[1]("second")])
+    monkeypatch.setattr("raftstorage.node.engine.verify.read_record_header", mock_read)
+    scan = engine.start_verification(engine.last_tid, False)
+    while scan.step():
+        pass
+    assert [str(each).split()[-1] for each in scan.failures] == reported and not scan.digest

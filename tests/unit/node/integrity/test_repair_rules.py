@@ -92,6 +92,7 @@ OBSTACLES = [
         lambda node: setattr(node.new, "pause_compactions", lambda _: node.wal.configure_mock(base=(4, 2))),
     ),
     ("too full", lambda node: setattr(node.space, "level", SpaceLevel.LOW)),
+    ("too full", lambda node: setattr(node.copy, "flush", Mock(side_effect=OSError(errno.ENOSPC, "too full")))),
     ("become the leader", lambda node: setattr(node.driver, "role", Role.LEADER)),
     (
         "mock exit",
@@ -108,3 +109,19 @@ def test_a_repair_that_fails_leaves_the_old_database_active(reason, obstruct):
     assert current_database(NODE, node.disk).name == "db" and not node.marker.repairs
     assert node.shared.store is node.old and not node.old.close.called
     assert node.installer.fetcher.record_shortage.called == (reason == "too full")
+
+
+@pytest.mark.parametrize(
+    ("is_behind", "level", "is_abandoned"),
+    [(False, SpaceLevel.AMPLE, False), (True, SpaceLevel.AMPLE, True), (False, SpaceLevel.LOW, True)],
+)
+def test_a_repair_stops_repeating_its_check_if_the_node_needs_a_snapshot_or_space(is_behind, level, is_abandoned):
+    async def fetch_intact(peer, wanted, is_obsolete, **options):
+        node.installer.is_snapshot_needed, node.space.level = is_behind, level
+        assert is_obsolete() == is_abandoned
+        raise SnapshotError("mock")
+
+    node = RepairingNode()
+    node.fetch_intact = fetch_intact
+    with pytest.raises(SnapshotError, match="mock"):
+        node.repair()

@@ -6,13 +6,14 @@ from types import SimpleNamespace
 from unittest.mock import Mock
 
 import pytest
+from raftstorage.node.engine.types import EngineAccessError, EngineError, EngineWriteError, TableCorrupt
 from raftstorage.node.integrity.checks import CheckFailed
 from raftstorage.node.integrity.snapshot_guard import IncomingGuard, OutgoingGuard
-from raftstorage.node.snapshots.receiver import FetchedSnapshot
+from raftstorage.node.snapshots.receiver import FetchedSnapshot, Requirements
 from raftstorage.node.snapshots.types import SnapshotError
 
 from tests.support.polling import until
-from tests.unit.node.integrity.mock_node import INTACT, MockNode
+from tests.unit.node.integrity.mock_node import DATA, INTACT, TABLES, MockNode
 from tests.unit.node.snapshots.sources import NODE
 
 FETCHED = FetchedSnapshot(NODE / "fetched", 9, 1, b"")
@@ -38,9 +39,12 @@ def node(monkeypatch):
     return node
 
 
+def make_guard(node):
+    return IncomingGuard(node.driver, node.snapshots, node.installer, node.marker, node.inspector, node.transfers)
+
+
 def choose(node):
-    guard = IncomingGuard(node.driver, node.snapshots, node.installer, node.marker, node.inspector, node.transfers)
-    return asyncio.run(guard.choose(SimpleNamespace(from_node=2, index=9)))
+    return asyncio.run(make_guard(node).choose(SimpleNamespace(from_node=2, index=9)))
 
 
 def test_a_receiver_repeats_a_killed_check_but_not_the_transfer(node):
@@ -98,3 +102,28 @@ def test_a_failed_check_of_the_node_reveals_an_inaccessible_file(node):
     node.disk.open_to_read = Mock(side_effect=mock_open)
     asyncio.run(check_and_probe())
     assert "db/MANIFEST-1" in node.inspector.list_problems()[0] and not node.marker.is_set
+
+
+@pytest.mark.parametrize(("damage", "kind"), [(DATA, EngineError), (TABLES, TableCorrupt)])
+def test_a_finding_in_a_snapshot_has_the_kind_of_the_damage(node, damage, kind):
+    node.checker.side_effect = [damage]
+    assert type(asyncio.run(node.inspector.check_snapshot(FETCHED.path, 9, lambda: False))) is kind
+
+
+def test_a_repair_repeats_a_killed_check_although_the_node_has_caught_up(node):
+    fetching = make_guard(node).fetch_intact(2, Requirements(), is_obsolete=lambda: False)
+    assert asyncio.run(fetching) == FETCHED
+
+
+def test_the_first_access_failure_is_reported_until_a_probe_meets_none(node):
+    async def probe():
+        probing = asyncio.create_task(node.inspector.access.run())
+        await until(lambda: node.disk.open_to_read.called)
+        assert not probing.done()
+
+    for error in (EngineWriteError("full"), EngineAccessError("first"), EngineAccessError("second")):
+        node.inspector.report_failure(error)
+    assert "cannot access a file (first)" in node.inspector.list_problems()[0] and not node.marker.is_set
+    node.disk.open_to_read = Mock(side_effect=OSError(errno.EIO, "a mock without a file name"))
+    asyncio.run(probe())
+    assert not node.inspector.access.problem()

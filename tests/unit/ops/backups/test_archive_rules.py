@@ -1,17 +1,25 @@
 """How an `Archive` finds its latest manifest, and which state a time selects. The backups have no database."""
 
 import os
+from contextlib import nullcontext
 from dataclasses import replace
 from datetime import UTC, datetime
 from unittest.mock import Mock
 
 import pytest
 from raftstorage.client.backup import archive as archive_module
-from raftstorage.client.backup.archive import Archive, NotEmpty, may_have_reused_number, parse_point, try_create
-from raftstorage.client.backup.manifest import Manifest, NoSuchMoment, manifest_name
+from raftstorage.client.backup.archive import (
+    MAX_STALE_LISTINGS,
+    Archive,
+    NotEmpty,
+    may_have_reused_number,
+    parse_point,
+    try_create,
+)
+from raftstorage.client.backup.manifest import MANIFEST, Manifest, NoSuchMoment, manifest_name
 from raftstorage.client.backup.segment import Revision
 from raftstorage.client.backup.store_clock import list_store_periods, measure_store_lag
-from raftstorage.client.backup.stores import BackupError, DirectoryStore, Missing
+from raftstorage.client.backup.stores import BackupError, DirectoryStore, Missing, Unavailable
 from raftstorage.ops.backups.single import describe_restored, list_points, open_archive
 from raftstorage.ops.output.errors import CommandError
 from raftstorage.proto.periods import UNKNOWN_ERROR, WrongPeriod, refuse_doubt
@@ -274,3 +282,21 @@ def test_the_next_transaction_comes_from_the_segment_with_the_most_history(tmp_p
     archive = make_archive(tmp_path, 3)
     update_manifest(archive, parts=[write_items(archive, 0, 3, [3], restorable_from=3), *archive.manifest.parts])
     assert archive.next_transaction(Z64, tid(3)) == tid(1)
+
+
+@pytest.mark.parametrize("is_listed", [False, True])
+def test_a_publication_outlasts_other_writers_but_not_stale_listings(tmp_path, is_listed):
+    def lose_race(old):
+        if next(races, None) is not None:
+            update_manifest(other)
+        else:
+            assert is_listed, "too many attempts"
+        return replace(old, checked=7.0)
+
+    archive, other = make_archive(tmp_path), Archive(DirectoryStore(tmp_path))
+    races = iter(range(MAX_STALE_LISTINGS))
+    if not is_listed:
+        archive.store.files = Mock(return_value=list(archive.store.files(MANIFEST)))
+    with nullcontext() if is_listed else pytest.raises(Unavailable, match="not listed yet"):
+        archive.publish(lose_race)
+    assert (archive.manifest.checked == 7.0) == is_listed

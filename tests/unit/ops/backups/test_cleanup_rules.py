@@ -302,3 +302,17 @@ def test_a_prune_on_a_full_disk_makes_room_for_its_announcement(tmp_path, monkey
     monkeypatch.setattr("raftstorage.proto.stores.directory.sync", mock_sync)
     prune.prune(archive, prune.Retention(days=1), keep_from=Z64)
     assert bool(archive.store.stat(blob.name)) == ("Free 1 MiB" in caplog.text) == (obsolete == "nothing else")
+
+
+def test_no_blob_is_deleted_if_the_store_refuses_the_announcement(tmp_path, caplog):
+    archive = make_archive(tmp_path)
+    blob = set_time(archive, blob_name(store_blob(archive, b"logo").digest), 0)
+    archive.store.create = Mock(side_effect=Refused("a mock of a read-only store"))
+    delete_files(archive, ObsoleteFiles(blobs=[blob]))
+    assert archive.store.stat(blob.name) and "read-only store" in caplog.text
+
+
+def test_a_prune_makes_room_only_if_the_disk_is_full(tmp_path, monkeypatch, caplog):
+    monkeypatch.setattr(prune, "delete_files", mock_delete := Mock(side_effect=Refused("mock failure")))
+    prune.prune(make_archive(tmp_path, 1), prune.Retention(days=1), keep_from=Z64)
+    assert mock_delete.call_count == 1 and "mock failure" in caplog.text and "Free 1 MiB" not in caplog.text
