@@ -11,6 +11,7 @@ from raftstorage.node.engine.reads.reader import (
     MAX_HISTORY_ITEMS,
     MAX_PAGE_ITEMS,
 )
+from raftstorage.node.engine.time_budget import LOOKUP_BATCH_SIZE
 from raftstorage.node.engine.types import Z64, ScanPosition
 from raftstorage.proto import storage_pb2 as pb
 
@@ -183,3 +184,44 @@ def test_serial_cache_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
         (done,) = feed(engine, *in_fragments(b"%016d" % tid, tid, change(*range(10 * tid, 10 * tid + 10))))
         assert done.tid == p64(tid)
         assert len(engine.state.serial_cache) <= 20 + 10
+
+
+@pytest.mark.parametrize(
+    ("records", "max_bytes", "deadline", "page_records"),
+    [
+        pytest.param(0, 2500, None, [0, 0], id="bytes"),
+        pytest.param(0, 1 << 20, None, [0] * 5, id="transactions"),
+        pytest.param(9, 1 << 20, None, [5], id="records"),
+        pytest.param(0, 1 << 20, -1, [0], id="time"),
+    ],
+)
+def test_each_limit_ends_a_page_of_transactions(monkeypatch, records, max_bytes, deadline, page_records):
+    monkeypatch.setattr("raftstorage.node.engine.reads.reader.MAX_PAGE_ITEMS", 5)
+    engine, _store = counting()
+    for tid in range(1, 9):
+        feed(engine, *in_fragments(p64(tid) * 2, tid, change(*range(records), base=tid - 1), user=bytes(1000)))
+    engine.state.time_budget.deadline = deadline
+    page, position = engine.reader.transactions(Z64, None, max_bytes, 0)
+    assert [len(each.records) for each in page] == page_records and position is not None
+
+
+def test_a_step_of_a_pack_removes_as_many_transactions_as_its_budget_allows() -> None:
+    engine, store = counting()
+    for tid in range(1, 11):
+        feed(engine, *in_fragments(p64(tid) * 2, tid, change(1, base=tid - 1)))
+    feed(engine, pb.Command(pack=pb.PackCommand(pack_id=A, tid=p64(10))).SerializeToString())
+    remaining = set()
+    while engine.packs.has_pending_removal:
+        engine.packs.pack_step(3)
+        remaining.add(len(list(store.scan("transactions", b""))))
+    assert remaining == {10, 7, 4, 1}
+
+
+@pytest.mark.parametrize(("deadline", "count"), [(None, 20), (-1, LOOKUP_BATCH_SIZE)])
+def test_the_scans_of_a_garbage_collection_end_with_their_budget_or_their_time(deadline, count) -> None:
+    engine, _store = counting()
+    feed(engine, *in_fragments(A, 10, change(*range(30))))
+    feed(engine, pb.Command(pack=pb.PackCommand(pack_id=A, tid=p64(10))).SerializeToString())
+    engine.state.time_budget.deadline, oids = deadline, list(map(p64, range(20)))
+    assert engine.scanner.scan_unchanged(b"", 20, lambda oid: False) == (oids[:count], p64(count))
+    assert len(engine.scanner.load_at_pack(oids)) == count

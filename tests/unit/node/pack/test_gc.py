@@ -184,6 +184,20 @@ def test_garbage_is_proposed_in_ascending_batches(node: PackerNode) -> None:
     assert node.objects() == {0}
 
 
+def test_scattered_garbage_is_proposed_in_small_batches(node: PackerNode, monkeypatch) -> None:
+    monkeypatch.setattr(gc, "OBJECTS_PER_STEP", 2)
+    monkeypatch.setattr(gc, "MAX_SCANS_PER_BATCH", 3)
+    node.write({0: range(2, 14, 2)} | {oid: [] for oid in range(1, 14)})
+    node.pack()
+    node.apply()
+    counts = []
+    while node.packer.has_work:
+        node.packer.step()
+        counts += [len(pb.Command.FromString(entry.data).collect.oids) // 8 for entry in node.log]
+        node.apply()
+    assert counts == [3, 3, 1]
+
+
 def test_a_large_record_is_read_in_steps(node: PackerNode) -> None:
     node.write({0: range(1, 30_001), 30_000: []})
     node.pack()

@@ -104,10 +104,11 @@ class Log:
         (30, 0, 90),
     ],
 )
-def test_retention_for_followers_is_capped(needed: int | None, limit: int | None, base: int) -> None:
+def test_retention_for_followers_is_capped(monkeypatch, needed: int | None, limit: int | None, base: int) -> None:
     async def run_inline(work: Callable[[], object]) -> None:
         work()
 
+    monkeypatch.setattr("raftstorage.node.replica.log_compaction.LOW_DISK_KEEP_BYTES", 1)  # must not apply
     log = Log()
     driver = SimpleNamespace(applied_index=100, databases=SimpleNamespace(durable_index=100), in_writer=run_inline)
     bound = None if limit is None else lambda: limit

@@ -1,8 +1,9 @@
-"""The conditions under which a leader lets witnesses confirm a read."""
+"""The conditions under which a leader lets witnesses confirm a read, and counts a peer as caught up."""
 
 from types import SimpleNamespace
 
 import pytest
+from raftstorage.node.raft.tracker import PeerProgress
 from raftstorage.node.raft.types import Role
 from raftstorage.node.replica.state import DriverView
 
@@ -14,6 +15,7 @@ def leader(**changes):
     )
     vars(core).update(changes)
     view = DriverView()
+    view.config = SimpleNamespace(node_id=1)
     view._core, view._running, view._ready_term, view.databases = core, True, 3, SimpleNamespace(applied_index=9)
     return view
 
@@ -51,3 +53,12 @@ def test_only_an_established_sole_voter_needs_no_witness(changes):
 )
 def test_a_majority_is_not_enough(changes):
     assert not leader(**changes).can_read_with_witnesses([2, 3])
+
+
+@pytest.mark.parametrize("confirmed", [8, 9])
+def test_a_reconnected_peer_is_catching_up_until_it_confirms_the_committed_entries(confirmed):
+    progress = PeerProgress(next=10, match=9)
+    progress.forget_match(commit_index=9)
+    progress.record_ack(confirmed)
+    (peer,) = leader(progress=lambda: {2: progress}, membership=SimpleNamespace(ids={1, 2})).peers()
+    assert peer.is_catching_up == (confirmed == 8)

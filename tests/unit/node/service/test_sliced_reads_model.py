@@ -11,17 +11,10 @@ from raftstorage.node.service.reads import handlers
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tids import next_tid
 
-from tests.support.engine_commands import entry, p64
+from tests.support.engine_commands import change, entry, feed, finish, p64
 from tests.support.engines import MemoryEngine
+from tests.unit.node.engine.blob_commands import commit
 from tests.unit.node.engine.random_commands import generate_commands
-
-
-def finish(steps) -> pb.Event:
-    while True:
-        try:
-            next(steps)
-        except StopIteration as end:
-            return end.value
 
 
 def read_transactions(engine, **fields):
@@ -71,3 +64,23 @@ def test_time_changes_no_read(request, spent_share):
             budget.deadline = 1 - spent_share
             assert read_everything(engine, seed) == expected
     assert expected[0]
+
+
+@pytest.mark.parametrize(
+    ("fields", "tids", "has_more"),
+    [
+        pytest.param({"with_ids": True}, [10], True, id="overtaken"),
+        pytest.param({"with_ids": True, "stop": p64(10)}, [10], False, id="overtaken after its end"),
+        pytest.param({"with_ids": True, "start": p64(11)}, [], False, id="empty"),
+        pytest.param({}, [10], False, id="without ids"),
+    ],
+)
+def test_a_page_announces_the_commits_that_arrive_while_its_ids_are_read(fields, tids, has_more):
+    """A page without `more` carries all later pack events, which must not overtake those commits."""
+    engine = MemoryEngine()
+    feed(engine, *commit(10, change(1)))
+    engine.state.time_budget.deadline = -1
+    steps = handlers.read_transactions(engine, pb.ReadTransactions(**fields))
+    page = finish(steps, after_step=lambda: feed(engine, *commit(20, change(2)))).transactions
+    assert ([each.tid for each in page.transactions], page.more) == (list(map(p64, tids)), has_more)
+    assert all(bool(each.transaction_id) == ("with_ids" in fields) for each in page.transactions)
