@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from unittest.mock import Mock
+
 import grpc
 from raftstorage.node.engine.store.bounded_scan import ScanPaused
 from raftstorage.node.versions import Versions
@@ -9,7 +11,7 @@ from raftstorage.proto import PROTOCOL_VERSION
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tids import previous_tid
 
-from tests.support.engine_commands import feed
+from tests.support.engine_commands import change, feed, in_fragments
 from tests.unit.node.service.harness import run, world
 from tests.unit.node.service.messages import commit, hello
 
@@ -52,9 +54,24 @@ async def test_a_pack_during_the_catch_up_ends_the_session() -> None:
             )
             return page
 
-        reader.changed_since = read_one_and_pack
-        await client.send(hello=pb.Hello(protocol_version=PROTOCOL_VERSION, client_id="0" * 32, after_tid=tids[0]))
+        reader.changed_since = Mock(side_effect=read_one_and_pack)
+        request = pb.Hello(protocol_version=PROTOCOL_VERSION, client_id="0" * 32, after_tid=tids[0])
+        env.driver.held = True
+        await client.send_all([{"hello": request}, {"commit": commit(4)}])
         assert await client.code() is grpc.StatusCode.UNAVAILABLE
+        assert reader.changed_since.call_count == 1, "a page from after the pack could lack deletions"
+        assert not env.driver.log, "an ended session must not be served"
+
+
+@run
+async def test_a_catch_up_that_finds_no_transaction_continues_with_new_commits() -> None:
+    async with world() as env:
+        writer, client = await hello(env), env.connect()
+        feed(env.driver.engine, *in_fragments(bytes(16), 10, change(1)))
+        env.driver.engine.reader.changed_since = Mock(return_value=[])
+        await client.hello(after_tid=bytes(8))
+        tid = (await writer.commit(2, 2)).committed.tid
+        assert (await client.event()).invalidations.transactions[-1].tid == tid
 
 
 @run

@@ -74,6 +74,20 @@ async def test_deferred_requests_are_rejected_when_leadership_is_lost() -> None:
 
 
 @run
+async def test_a_deferred_request_waits_through_a_new_term_but_not_for_another_leader() -> None:
+    async with world() as env:
+        client = await hello(env)
+        env.driver.become(Role.LEADER, 1)
+        env.service.shared.ticker.stop()  # so that the request cannot time out
+        await client.send(commit=commit(1))
+        await client.ask(size=pb.Size())
+        env.driver.become(Role.LEADER, 1)
+        assert waiting(env) == 1
+        env.driver.become(Role.FOLLOWER, 2)
+        assert waiting(env) == 0
+
+
+@run
 async def test_deferred_requests_that_time_out_on_a_ready_leader_get_busy() -> None:
     async with slow() as (env, client, _clock):
         env.driver.become(Role.LEADER, 1)

@@ -300,3 +300,17 @@ async def test_an_older_member_means_the_older_limit() -> None:
         assert "500 are allowed until all members of the cluster are upgraded" in refused.message
         level[0] = INTERLEAVED_LEVEL
         assert (await ask(client, "commit", A, large)).committed.tid
+
+
+@pytest.mark.parametrize("obstacle", ["", "backlog", "level"])
+@run
+async def test_a_cleanup_of_fragments_waits_for_the_backlog_and_the_feature_level(obstacle: str) -> None:
+    async with world(level=lambda: INTERLEAVED_LEVEL - (obstacle == "level")) as env:
+        env.driver.held = True
+        env.driver.propose(commands(A, oid(1 << 50), [b""], b"")[0])
+        env.driver.apply()
+        if obstacle == "backlog":
+            env.driver.propose(b"")
+        before = env.driver.last_index
+        env.service.tick(0.0)
+        assert (env.driver.last_index > before) == (not obstacle)

@@ -138,6 +138,7 @@ def test_one_entry_commits_all_participants_with_one_tid() -> None:
     assert not leader.log
     second = leader.finish(2, B, PAIR)
     assert len(leader.log) == 1
+    assert leader.coordinators[2].list_long_requests(with_proposed=True) == [second.append]
     leader.drain()
     assert first[0].committed.tid == second[0].committed.tid == leader.serial(0, 0) == leader.serial(2, 0) != Z64
     assert leader.serial(1, 0) == Z64
