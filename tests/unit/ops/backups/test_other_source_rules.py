@@ -16,15 +16,13 @@ from tests.unit.ops.backups.segments import make_archive, tid
 @pytest.mark.parametrize(
     ("report", "situation", "must_wait"),
     [
-        pytest.param({}, {}, True, id="an unreported refresh"),
+        pytest.param({}, {}, True, id="a missing report"),
         pytest.param({"refusal": Delay.OTHER_SOURCE}, {}, True, id="a repeated refusal"),
         pytest.param({"interval": 60}, {}, True, id="every minute"),
         pytest.param({"interval": 61}, {}, False, id="a scheduled backup"),
         pytest.param({"interval": 0}, {}, False, id="an unknown interval"),
         pytest.param({"name": "another backup"}, {}, False, id="another backup's report"),
-        pytest.param({"time": NOW - 1}, {}, False, id="a reported refresh"),
-        pytest.param({"tid": tid(1)}, {}, False, id="a save that is not reported yet"),
-        pytest.param({"tid": tid(1), "time": NOW - 121}, {}, True, id="an unreported save"),
+        pytest.param({"time": NOW - 1}, {}, False, id="a new leader with a slow clock"),
         pytest.param({}, {"later_report": {"time": NOW}}, False, id="a report during the check"),
         pytest.param({}, {"history": "other"}, False, id="another site's manifest"),
         pytest.param({}, {"age": 240}, False, id="the other copy is gone"),
@@ -32,7 +30,7 @@ from tests.unit.ops.backups.segments import make_archive, tid
     ],
 )
 def test_when_a_job_waits_for_another_copy(tmp_path, monkeypatch, report, situation, must_wait):
-    archive = make_archive(tmp_path, 2, history="own", database_time=NOW)
+    archive = make_archive(tmp_path, 2, history="own", database_time=NOW, reported_at=NOW)
     name = f"location {archive.manifest.backup[:BACKUP_ID_CHARACTERS]}"
     first = Subscription(name, archive.manifest.last, NOW - 80, 0, 0, "", interval=5)._replace(**report)
     mocks = mock_names(monkeypatch, other_source, "list_subscriptions get_clock_and_site_role report_refusal")
@@ -46,8 +44,8 @@ def test_when_a_job_waits_for_another_copy(tmp_path, monkeypatch, report, situat
 def test_an_idle_refresh_reports_no_new_position_before_the_files_are_checked(tmp_path, monkeypatch):
     """Such a report would let a pack remove what the repair of a lost file needs."""
 
-    def mock_back_up(archive, cluster, on_segment, on_bytes, before_refresh):
-        before_refresh()
+    def mock_back_up(archive, cluster, on_segment, on_bytes, repeat_report, reported_at):
+        repeat_report()
         raise KeyboardInterrupt
 
     mocks = mock_names(monkeypatch, job, "back_up subscribe")
