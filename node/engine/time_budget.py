@@ -4,7 +4,7 @@ A lookup takes microseconds in a cache, but a millisecond on a cloud volume, so 
 Work therefore runs in *slices* of elapsed time. A loop over lookups first makes some progress, and then stops as
 soon as `TimeBudget.is_spent` is true.
 
-Each kind of work has a `Lane`, which starts no further slice in an iteration once it has used SLICE_SECONDS. The
+Each kind of work has a `Lane`, which starts no further slice in an iteration once it has used its share. The
 length of an iteration thus does not depend on how much work waits, and no kind of work can starve another.
 
 Time must never decide what a log entry does. Nothing that `Databases.stage` calls may use this module.
@@ -21,6 +21,8 @@ T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
 
 SLICE_SECONDS = 0.005
+#: Applying gets a larger share of an iteration, because a node that lags cannot take over as the leader quickly.
+APPLY_SHARE_SECONDS = 4 * SLICE_SECONDS
 #: Lookups between two readings of the clock, wherever a batch is cheaper than single lookups.
 LOOKUP_BATCH_SIZE = 8
 
@@ -44,7 +46,7 @@ class TimeBudget:
         self.deadline: float | None = None
         self.reads, self.long_reads = Lane(self), Lane(self)
         self.writes, self.checks = Lane(self), Lane(self)
-        self.applying, self.background = Lane(self), Lane(self)
+        self.applying, self.background = Lane(self, APPLY_SHARE_SECONDS), Lane(self)
 
     def is_spent(self) -> bool:
         """Return whether the running slice must end."""
@@ -62,11 +64,12 @@ class Lane:
     """One kind of work, whose slices run in the order of their arrival.
 
     Noticing each new iteration would cost a callback per request. A lane therefore adds up its slices across
-    iterations, and closes until the next iteration whenever the sum exceeds SLICE_SECONDS.
+    iterations, and closes until the next iteration whenever the sum exceeds `share_seconds`.
     """
 
-    def __init__(self, budget: TimeBudget) -> None:
+    def __init__(self, budget: TimeBudget, share_seconds: float = SLICE_SECONDS) -> None:
         self._budget = budget
+        self._share_seconds = share_seconds
         self._used_seconds = 0.0
         self._waiting: deque[Callable[[], object]] = deque()
         self._is_running = self._is_closed = False
@@ -88,7 +91,7 @@ class Lane:
         finally:
             budget.deadline, self._is_running = outer_deadline, False
             self._used_seconds += budget.clock() - begin
-            if self._used_seconds > SLICE_SECONDS:
+            if self._used_seconds > self._share_seconds:
                 self._close()
 
     def defer(self, work: Callable[[], object]) -> None:
@@ -122,7 +125,7 @@ class Lane:
         try:
             for _ in range(len(self._waiting)):
                 self.run(self._waiting.popleft())
-                if self._used_seconds > SLICE_SECONDS:
+                if self._used_seconds > self._share_seconds:
                     break
         finally:
             if self._waiting:
