@@ -31,6 +31,9 @@ def test_a_recovered_cluster_changes_nothing_until_it_adopts_the_backup(tmp_path
         assert len(run_json("backup", "adopt", backup, "--cluster", nodes.addresses, "--yes")["adopted"]) == 2
         assert not any(each.held_jobs for each in hosting.catalog.list().databases)
         assert run_json(*back_up)["databases"]["shop"]["transactions"] == 1
+        files = set(backup.rglob("*"))
+        assert not run_json("backup", "adopt", backup, "--cluster", nodes.addresses, "--yes")["adopted"]
+        assert set(backup.rglob("*")) == files, "a second adoption would reset the count of saved packs"
 
 
 def start_copies(nodes, numbers, wait_for):
