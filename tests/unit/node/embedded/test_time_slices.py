@@ -22,7 +22,8 @@ def call_soon(loop, callback, *args, context=None, original=InlineEventLoop.call
     return original(loop, callback, *args, context=copy_context() if is_lane else context)
 
 InlineEventLoop.call_soon = call_soon
-time_budget.SLICE_SECONDS = 0.0
+time_budget.SLICE_SECONDS = time_budget.APPLY_SHARE_SECONDS = 0.0
+time_budget.Lane.__init__.__defaults__ = (0.0,)  # the share of the other lanes
 db = ZODB.DB(ClientStorage(sys.argv[1], cache_size=0))
 size = int(sys.argv[2])
 with db.transaction() as connection:
