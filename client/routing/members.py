@@ -21,6 +21,7 @@ class MemberReport(NamedTuple):
     Attributes:
         addresses: The members' advertised addresses, by node id. Empty if the node is only joining.
         timelines: The node's timeline ids, ending with the current id, which is "" if there is none yet.
+        is_unconfirmed: See `Leader.is_unconfirmed` in storage.proto.
     """
 
     sender_id: int = 0
@@ -28,11 +29,13 @@ class MemberReport(NamedTuple):
     leader_id: int = 0
     addresses: Mapping[int, str] = {}
     timelines: tuple[str, ...] = ("",)
+    is_unconfirmed: bool = False
 
     @classmethod
     def from_message(cls, sender_id: int, leader: pb.Leader) -> MemberReport:
         addresses = {member.node_id: member.address for member in leader.members}
-        return cls(sender_id, leader.term, leader.node_id, addresses, (*leader.past, leader.history))
+        timelines = (*leader.past, leader.history)
+        return cls(sender_id, leader.term, leader.node_id, addresses, timelines, leader.is_unconfirmed)
 
 
 def is_former_member(own: MemberReport, reports: Iterable[MemberReport]) -> bool:

@@ -79,6 +79,7 @@ def on_append(core: RaftCore, message: Message) -> None:
             hint_term=log.term(hint),
         )
         return
+    core.is_log_confirmed = True
     for position, entry in enumerate(entries):
         if entry.index > log.last_index or not log.matches(entry.index, entry.term):
             # Truncate only on a real conflict. A stale, shorter message must not truncate the log (Raft paper

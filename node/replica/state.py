@@ -171,6 +171,11 @@ class DriverView(Listeners):
         return self._core.leader
 
     @property
+    def is_log_confirmed(self) -> bool:
+        """Whether a leader's log has matched this node's committed entries since the start."""
+        return self._core.is_log_confirmed
+
+    @property
     def membership(self) -> Membership:
         """The effective membership: the latest in the log, whether or not it is committed."""
         return self._core.membership
