@@ -32,3 +32,19 @@ def test_work_runs_at_once_in_an_open_lane_and_never_after_its_caller_was_cancel
     lane, done = TimeBudget().writes, []
     asyncio.run(scenario())
     assert done == ["open", "next"]
+
+
+def test_applying_gets_several_slices_in_an_iteration_and_a_read_gets_one():
+    def use_slice():
+        budget.clock.return_value += 1.1 * SLICE_SECONDS
+
+    async def count_slices(lane):
+        count = 0
+        while lane.is_open:
+            lane.run(use_slice)
+            count += 1
+        return count
+
+    budget = TimeBudget()
+    budget.clock = Mock(return_value=0.0)
+    assert [asyncio.run(count_slices(lane)) for lane in (budget.reads, budget.applying)] == [1, 4]
