@@ -195,14 +195,33 @@ def test_a_stream_that_starts_after_the_clients_first_tid_is_reopened() -> None:
 
     async def run() -> None:
         stream, feed, updates = FakeNodeStream(2), InvalidationQueue(), asyncio.Queue[None]()
-        replicas = client_of({"b:1": stream}, feed, updates)
+        replicas = client_of({"a:1": (first := FakeNodeStream(1, kept=True)), "b:1": stream}, feed, updates)
         replicas.start()
         assert await stream.requests.get() == b""
-        replicas.begin(tid_of(20))  # as when another node answers first
-        stream.proceed.set()
-        while not (replicas.table.connected() or replicas.connections["b:1"].replica.last_error):
+        first.proceed.set()
+        while not replicas.table.connected():
             await updates.get()
-        assert not replicas.table.connected()
+        replicas.begin(tid_of(20))
+        stream.proceed.set()
+        late = replicas.connections["b:1"].replica
+        while not (late.connected or late.last_error):
+            await updates.get()
+        assert not late.connected
+        assert await stream.requests.get() == tid_of(20)
+        await asyncio.gather(*replicas.stop())
+
+    asyncio.run(asyncio.wait_for(run(), 20.0))
+
+
+def test_handshakes_are_repeated_if_the_node_that_gave_the_first_tid_is_gone() -> None:
+    """That node may have exited because it had diverged."""
+
+    async def run() -> None:
+        stream = FakeNodeStream(2)
+        replicas = client_of({"b:1": stream}, InvalidationQueue())
+        replicas.start()
+        assert await stream.requests.get() == b""
+        replicas.begin(tid_of(20))
         assert await stream.requests.get() == tid_of(20)
         await asyncio.gather(*replicas.stop())
 
