@@ -10,6 +10,7 @@ import pytest
 import ZODB
 from persistent.mapping import PersistentMapping
 from raftstorage.client import ClientStorage
+from raftstorage.client.cluster import Cluster
 from raftstorage.client.errors import ClientDisconnected
 from raftstorage.node.raft.core import RaftCore
 from raftstorage.node.raft.types import MessageType
@@ -106,6 +107,26 @@ def test_a_discarded_transaction_does_not_reach_a_commit(isolated, nodes, tmp_pa
         isolated.pop(2, None)
         nodes.stop(3)
         assert wait_for(lambda: copy_source(db), "a commit") == "kept"
+
+
+def test_a_new_client_prefers_the_leaders_read_point_to_an_unconfirmed_node(
+    isolated, nodes, tmp_path, monkeypatch
+):
+    def read_once_connected(cluster, timeout):
+        wait_for(lambda: len(cluster.context.table.connected()) == 3, "all nodes")
+        return read_point(cluster)
+
+    revert_majority(nodes, tmp_path)
+    isolated[3] = []
+    for number in nodes.members:
+        nodes.start(number)
+    nodes.wait_for_leader()
+    read_point = Cluster.read_point
+    monkeypatch.setattr(Cluster, "read_point", read_once_connected)
+    with open_database(nodes, consistency="snapshot") as db:
+        assert db.lastTransaction() < nodes.nodes[3].driver.engine.last_tid
+        wait_for(lambda: "has not confirmed" in find_replica(db, nodes, 3).last_error, "node 3's refusal")
+        assert copy_source(db) == "kept"
 
 
 def test_a_restarted_node_without_a_leader_still_serves_its_latest_transaction(isolated, nodes):
