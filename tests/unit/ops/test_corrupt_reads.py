@@ -87,6 +87,8 @@ def site(shared_nodes, contents, tmp_path, open_storage, monkeypatch):
         return read(self, find, request, check, *more)
 
     monkeypatch.setattr(ReadScheduler, "read", mock_read)
+    for engine in engines:  # a direct stream's fast path would bypass the mock
+        monkeypatch.setattr(engine.reader, "try_load", lambda oid, before: None)
     return site
 
 
