@@ -7,6 +7,7 @@ The campaign `corruption` damages real files.
 import re
 from base64 import b64encode
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 
@@ -18,6 +19,7 @@ from raftstorage.client import ClientStorage, DataCorrupt
 from raftstorage.client.backup.storage import BackupStorage
 from raftstorage.client.cluster.calls import gc_marker
 from raftstorage.client.storage.history.snapshot_reader import SnapshotReader
+from raftstorage.node.engine.types import EngineError
 from raftstorage.node.service.reads.scheduler import ReadScheduler
 from raftstorage.ops.sites.replicator import Replicator
 from raftstorage.proto import storage_pb2 as pb
@@ -86,9 +88,15 @@ def site(shared_nodes, contents, tmp_path, open_storage, monkeypatch):
             return reply(create_failure(TEXT))
         return read(self, find, request, check, *more)
 
+    def mock_try_load(number, try_load, oid, before):
+        found = try_load(oid, before)
+        if found is not None and any(data in (found.data or b"") for data in site.damage[number]):
+            raise EngineError("a mock of a corrupt record")
+        return found
+
     monkeypatch.setattr(ReadScheduler, "read", mock_read)
-    for engine in engines:  # a direct stream's fast path would bypass the mock
-        monkeypatch.setattr(engine.reader, "try_load", lambda oid, before: None)
+    for number, engine in enumerate(engines):  # a direct stream reads without the scheduler
+        monkeypatch.setattr(engine.reader, "try_load", partial(mock_try_load, number, engine.reader.try_load))
     return site
 
 
