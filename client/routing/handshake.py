@@ -40,6 +40,7 @@ class ClientState(NamedTuple):
         accepted: The same without the client's own commits, so the tid at which a stream must continue.
         gap_end: The end of the latest gap in the client's invalidations.
         other_tids: The latest applied tid of each other connected node.
+        has_confirmed_node: A leader has confirmed the log of one of the other connected nodes.
         is_leader_connected: The leader is one of the other connected nodes.
         has_pending_addresses: Some other address has neither connected nor failed yet.
     """
@@ -53,6 +54,7 @@ class ClientState(NamedTuple):
     accepted: bytes
     gap_end: bytes
     other_tids: tuple[bytes, ...]
+    has_confirmed_node: bool
     is_leader_connected: bool
     has_pending_addresses: bool
 
@@ -114,6 +116,9 @@ def compare_timelines(client: ClientState, welcome: pb.Welcome) -> Timeline:
             f"{client.address} holds a different database: it has timeline {theirs} up to transaction "
             f"{welcome.last_tid.hex()}, but this client has seen timeline {mine} up to {client.latest.hex()}"
         )
+    if is_rolled_back and leader.node_id and not (leader.is_unconfirmed or client.has_confirmed_node):
+        # A majority has this node's log. The unconfirmed nodes have diverged, and may never hear from the leader.
+        return Timeline.ROLLED_BACK
     # If another node has the transactions, this node may just be lagging.
     is_kept = is_rolled_back and any(tid >= client.latest for tid in client.other_tids)
     if client.other_tids and (is_kept or client.is_leader_connected or not leader.node_id):

@@ -78,7 +78,8 @@ def find_replica(db, nodes, number):
 
 @pytest.mark.parametrize("client", ["running", "new", "cache file"])
 @pytest.mark.parametrize("leader", ["not elected", "unknown to node 3", "known to node 3"])
-def test_a_discarded_transaction_does_not_reach_a_commit(isolated, nodes, tmp_path, client, leader):
+@pytest.mark.parametrize("diverged_node", ["stops", "keeps running"])
+def test_a_discarded_transaction_does_not_reach_a_commit(isolated, nodes, tmp_path, client, leader, diverged_node):
     options = {"cache_path": tmp_path / "cache"} if client == "cache file" else {}
     revert_majority(nodes, tmp_path, **options)
     isolated[3] = [MessageType.HEARTBEAT] if leader == "known to node 3" else []
@@ -105,7 +106,24 @@ def test_a_discarded_transaction_does_not_reach_a_commit(isolated, nodes, tmp_pa
         if client == "running" and leader != "not elected":
             assert (cached, copy_source(db)) == ("kept", "kept"), "node 3 must not disturb the leader's clients"
         isolated.pop(2, None)
-        nodes.stop(3)
+        if diverged_node == "stops":
+            nodes.stop(3)
+        assert wait_for(lambda: copy_source(db), "a commit") == "kept"
+
+
+@pytest.mark.parametrize("first", ["node 3", "the majority"])
+def test_a_client_from_before_the_restore_leaves_a_diverged_node_that_keeps_running(
+    isolated, nodes, tmp_path, first
+):
+    with open_database(nodes, consistency="snapshot") as db:
+        revert_majority(nodes, tmp_path)
+        isolated[3] = []
+        for number in (3, 1, 2) if first == "node 3" else (1, 2, 3):
+            nodes.start(number)
+            if number == 3 and first == "node 3":
+                wait_for(lambda: find_replica(db, nodes, 3).connected, "node 3")
+                with db.transaction() as connection:
+                    assert connection.root()["source"]["value"] == "discarded"
         assert wait_for(lambda: copy_source(db), "a commit") == "kept"
 
 
