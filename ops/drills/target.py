@@ -25,6 +25,8 @@ _STATUS_TIMEOUT_SECONDS = 1.0
 _TRANSFER_TIMEOUT_SECONDS = 30.0
 #: A node that lags by at most this much counts as caught up. A lagging node delays commits if the quorum needs it.
 _MAX_LAG_SECONDS = 0.5
+#: A restarted node has its whole log, but cannot serve as the leader until it has applied that log again.
+_MAX_UNAPPLIED_ENTRIES = 1000
 
 
 class Fault(enum.Enum):
@@ -138,6 +140,8 @@ def _node_problems(
         yield f"{name} is not a member"
     elif (reply.term, reply.leader_id) != (leader.term, leader.node_id):
         yield f"{name} does not follow the leader"
+    elif (unapplied := leader.commit_index - reply.applied_index) > _MAX_UNAPPLIED_ENTRIES:
+        yield f"{name} has not applied {unapplied:,} log entries yet"
 
 
 class RecoveryTimer:
