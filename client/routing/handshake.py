@@ -40,7 +40,7 @@ class ClientState(NamedTuple):
         accepted: The same without the client's own commits, so the tid at which a stream must continue.
         gap_end: The end of the latest gap in the client's invalidations.
         other_tids: The latest applied tid of each other connected node.
-        has_confirmed_node: A leader has confirmed the log of one of the other connected nodes.
+        unconfirmed_ids: The ids of the other connected nodes that are unconfirmed. See `MemberReport`.
         is_leader_connected: The leader is one of the other connected nodes.
         has_pending_addresses: Some other address has neither connected nor failed yet.
     """
@@ -54,7 +54,7 @@ class ClientState(NamedTuple):
     accepted: bytes
     gap_end: bytes
     other_tids: tuple[bytes, ...]
-    has_confirmed_node: bool
+    unconfirmed_ids: tuple[int, ...]
     is_leader_connected: bool
     has_pending_addresses: bool
 
@@ -116,8 +116,7 @@ def compare_timelines(client: ClientState, welcome: pb.Welcome) -> Timeline:
             f"{client.address} holds a different database: it has timeline {theirs} up to transaction "
             f"{welcome.last_tid.hex()}, but this client has seen timeline {mine} up to {client.latest.hex()}"
         )
-    if is_rolled_back and leader.node_id and not (leader.is_unconfirmed or client.has_confirmed_node):
-        # A majority has this node's log. The unconfirmed nodes have diverged, and may never hear from the leader.
+    if is_rolled_back and _has_outvoted_others(client, leader):
         return Timeline.ROLLED_BACK
     # If another node has the transactions, this node may just be lagging.
     is_kept = is_rolled_back and any(tid >= client.latest for tid in client.other_tids)
@@ -129,6 +128,17 @@ def compare_timelines(client: ClientState, welcome: pb.Welcome) -> Timeline:
             else f"{client.address} has timeline {theirs}, but the other nodes have {mine}"
         )
     return Timeline.ROLLED_BACK if is_rolled_back else Timeline.RENAMED
+
+
+def _has_outvoted_others(client: ClientState, leader: pb.Leader) -> bool:
+    """Return whether a majority has the log of the node that sent `leader`, and all other nodes are its minority.
+
+    That minority may be cut off, and never learn that it has diverged. A node on an old copy of a smaller cluster
+    can have a majority too, but does not list the other nodes as members.
+    """
+    members = {member.node_id for member in leader.members}
+    outvoted = [node for node in client.unconfirmed_ids if node in members]
+    return bool(leader.node_id) and not leader.is_unconfirmed and len(outvoted) == len(client.other_tids)
 
 
 def is_history_unverifiable(client: ClientState, welcome: pb.Welcome) -> bool:

@@ -21,7 +21,8 @@ class MemberReport(NamedTuple):
     Attributes:
         addresses: The members' advertised addresses, by node id. Empty if the node is only joining.
         timelines: The node's timeline ids, ending with the current id, which is "" if there is none yet.
-        is_unconfirmed: See `Leader.is_unconfirmed` in storage.proto.
+        is_unconfirmed: The node may have transactions that a restore of the other nodes has discarded. Either no
+            leader has matched its log since its start, or it has known no leader since the client connected.
     """
 
     sender_id: int = 0
@@ -32,10 +33,13 @@ class MemberReport(NamedTuple):
     is_unconfirmed: bool = False
 
     @classmethod
-    def from_message(cls, sender_id: int, leader: pb.Leader) -> MemberReport:
+    def from_message(cls, sender_id: int, leader: pb.Leader, previous: MemberReport | None = None) -> MemberReport:
+        """Return the report in `leader`. `previous` is the same session's last report, or None in a handshake."""
         addresses = {member.node_id: member.address for member in leader.members}
         timelines = (*leader.past, leader.history)
-        return cls(sender_id, leader.term, leader.node_id, addresses, timelines, leader.is_unconfirmed)
+        was_unconfirmed = previous is None or previous.is_unconfirmed
+        is_unconfirmed = leader.is_unconfirmed or (was_unconfirmed and not leader.node_id)
+        return cls(sender_id, leader.term, leader.node_id, addresses, timelines, is_unconfirmed)
 
 
 def is_former_member(own: MemberReport, reports: Iterable[MemberReport]) -> bool:

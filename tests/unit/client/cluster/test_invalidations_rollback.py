@@ -121,11 +121,13 @@ def test_transaction_committing_during_the_rollback_fails(mock_cluster: FakeClus
 class FakeNodeStream:
     """A fake stream to a node that was rolled back and has since reached tid 30.
 
-    With `kept`, the node was not rolled back and knows no leader. It responds to a Hello once `proceed` is set.
+    With `kept`, the node was not rolled back and knows the leader `leader_id`, if any. It responds to a Hello once
+    `proceed` is set.
     """
 
-    def __init__(self, node_id: int, *, kept: bool = False) -> None:
+    def __init__(self, node_id: int, *, kept: bool = False, leader_id: int = 0) -> None:
         self.node_id = node_id
+        self.leader_id = leader_id
         self.kept = kept
         self.history = ""
         self.proceed = asyncio.Event()
@@ -145,6 +147,7 @@ class FakeNodeStream:
         self.proceed.clear()
         if self.kept:
             welcome = pb.Welcome(protocol_version=1, node_id=self.node_id, last_tid=tid_of(20))
+            welcome.leader.node_id = self.leader_id
             return pb.EventBatch(events=[pb.Event(id=1, welcome=welcome)])
         leader = pb.Leader(node_id=2, address="b:1", term=1, history=self.history)
         welcome = pb.Welcome(protocol_version=1, node_id=self.node_id, last_tid=tid_of(30), leader=leader)
@@ -195,7 +198,8 @@ def test_a_stream_that_starts_after_the_clients_first_tid_is_reopened() -> None:
 
     async def run() -> None:
         stream, feed, updates = FakeNodeStream(2), InvalidationQueue(), asyncio.Queue[None]()
-        replicas = client_of({"a:1": (first := FakeNodeStream(1, kept=True)), "b:1": stream}, feed, updates)
+        first = FakeNodeStream(1, kept=True, leader_id=2)
+        replicas = client_of({"a:1": first, "b:1": stream}, feed, updates)
         replicas.start()
         assert await stream.requests.get() == b""
         first.proceed.set()

@@ -5,6 +5,7 @@ Nodes 1 and 2 are reverted to before a transaction that node 3 has. A mock parti
 
 import shutil
 from contextlib import closing, suppress
+from functools import partial
 
 import pytest
 import ZODB
@@ -50,13 +51,17 @@ def write_source(nodes, value, **options):
         nodes.run(node.driver.flush())
 
 
-def revert_majority(nodes, tmp_path, **options):
-    """Leave all nodes stopped. The source's value is "discarded" on node 3, and "kept" on the others."""
+def revert_majority(nodes, tmp_path, stop_third=None, **options):
+    """Leave all nodes stopped. The source's value is "discarded" on node 3, and "kept" on the others.
+
+    If `stop_third` is given, it is called instead of stopping node 3.
+    """
     write_source(nodes, "kept", **options)
     copies = {nodes.options[number].directory: tmp_path / f"copy-{number}" for number in (1, 2)}
     nodes.call(lambda: [copy_volume(*each) for each in copies.items()])
     write_source(nodes, "discarded")
-    for number in (3, 2, 1):
+    (stop_third or partial(nodes.stop, 3))()
+    for number in (2, 1):
         nodes.stop(number)
     for directory, copy in copies.items():
         shutil.rmtree(directory)
@@ -124,6 +129,29 @@ def test_a_client_from_before_the_restore_leaves_a_diverged_node_that_keeps_runn
                 wait_for(lambda: find_replica(db, nodes, 3).connected, "node 3")
                 with db.transaction() as connection:
                     assert connection.root()["source"]["value"] == "discarded"
+        assert wait_for(lambda: copy_source(db), "a commit") == "kept"
+
+
+@pytest.mark.parametrize("client", ["new", "cache file"])
+@pytest.mark.parametrize("leader", ["not elected", "elected"])
+def test_a_diverged_node_that_was_only_cut_off_gets_no_transaction_into_a_commit(
+    isolated, nodes, tmp_path, client, leader
+):
+    def start_majority():
+        for number in (1, 2):
+            nodes.start(number)
+        wait_for(lambda: any(nodes.nodes[number].driver.is_ready_leader for number in (1, 2)), "a leader")
+
+    options = {"cache_path": tmp_path / "cache"} if client == "cache file" else {}
+    revert_majority(nodes, tmp_path, partial(isolated.update, {3: []}), **options)
+    wait_for(lambda: not nodes.nodes[3].driver.leader, "node 3's election timeout")
+    if leader == "elected":
+        start_majority()
+    with open_database(nodes, consistency="snapshot", **options) as db:
+        third, discarded = find_replica(db, nodes, 3), nodes.nodes[3].driver.engine.last_tid
+        wait_for(lambda: db.lastTransaction() == discarded or "has not confirmed" in third.last_error, "node 3")
+        if leader == "not elected":
+            start_majority()
         assert wait_for(lambda: copy_source(db), "a commit") == "kept"
 
 

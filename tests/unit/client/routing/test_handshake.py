@@ -10,9 +10,11 @@ from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tids import Z64
 
 OLDER, SEEN, NEWER = (number.to_bytes(8) for number in (4, 5, 6))
-CLIENT = ClientState("a:1", SEEN, "ours", "mine", True, SEEN, SEEN, Z64, (), True, False, False)
+CLIENT = ClientState("a:1", SEEN, "ours", "mine", True, SEEN, SEEN, Z64, (), (), False, False)
 OPENING = {"cluster_id": "", "is_started": False, "has_pending_addresses": True}
-UNCONFIRMED_OTHER = {"other_tids": (SEEN,), "has_confirmed_node": False}
+UNCONFIRMED_OTHER = {"other_tids": (SEEN,), "unconfirmed_ids": (3,)}
+MAJORITY = {"node_id": 1, "members": [{"node_id": node} for node in (1, 2, 3)]}
+RESTORED = {"set_back": True, "leader": MAJORITY}
 RENAMED = {"node_id": 1, "history": "next", "past": ["mine"]}
 
 
@@ -77,12 +79,15 @@ def test_a_node_must_be_the_expected_member_of_the_cluster(client, welcome, expe
         ({}, {"set_back": True, "last_tid": Z64}, WrongCluster),
         ({"other_tids": (OLDER,)}, {"set_back": True}, Timeline.ROLLED_BACK),
         ({"other_tids": (OLDER, SEEN)}, {"set_back": True}, WrongCluster),
-        (UNCONFIRMED_OTHER, {"set_back": True}, Timeline.ROLLED_BACK),
-        (UNCONFIRMED_OTHER | {"is_leader_connected": True}, {"set_back": True}, Timeline.ROLLED_BACK),
-        (UNCONFIRMED_OTHER, {"set_back": True, "leader": {}}, WrongCluster),
-        (UNCONFIRMED_OTHER, {"set_back": True, "leader": {"node_id": 1, "is_unconfirmed": True}}, WrongCluster),
-        (UNCONFIRMED_OTHER, {"set_back": True, "last_tid": Z64}, WrongCluster),
-        (UNCONFIRMED_OTHER, {"leader": RENAMED}, Timeline.RENAMED),
+        ({"other_tids": (SEEN,)}, RESTORED, WrongCluster),
+        (UNCONFIRMED_OTHER, RESTORED, Timeline.ROLLED_BACK),
+        (UNCONFIRMED_OTHER | {"is_leader_connected": True}, RESTORED, Timeline.ROLLED_BACK),
+        (UNCONFIRMED_OTHER | {"other_tids": (SEEN, SEEN)}, RESTORED, WrongCluster),
+        (UNCONFIRMED_OTHER, RESTORED | {"leader": MAJORITY | {"members": [{"node_id": 1}]}}, WrongCluster),
+        (UNCONFIRMED_OTHER, RESTORED | {"leader": MAJORITY | {"node_id": 0}}, WrongCluster),
+        (UNCONFIRMED_OTHER, RESTORED | {"leader": MAJORITY | {"is_unconfirmed": True}}, WrongCluster),
+        (UNCONFIRMED_OTHER, RESTORED | {"last_tid": Z64}, WrongCluster),
+        (UNCONFIRMED_OTHER, {"leader": MAJORITY | RENAMED}, Timeline.RENAMED),
     ],
 )
 def test_a_client_follows_only_a_change_of_the_whole_cluster(client, welcome, expected):

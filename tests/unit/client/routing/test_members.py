@@ -6,6 +6,7 @@ import pytest
 from raftstorage.client.routing.balancer import Replica, ReplicaTable
 from raftstorage.client.routing.members import MemberReport, is_former_member
 from raftstorage.client.routing.retry import explain_leader
+from raftstorage.proto import storage_pb2 as pb
 
 #: Node 4 has the address of node 3.
 ADDRESSES = {1: "a", 2: "b", 3: "c", 4: "c", 5: "e"}
@@ -55,3 +56,25 @@ def test_another_node_at_the_leaders_address_is_not_taken_for_the_leader():
     table = ReplicaTable({"c": Replica("c", 3, connected=True)}, term=6, leader_id=4, leader_address="c")
     assert not table.can_reach_leader()
     assert "c leads to node 3" in explain_leader(table)
+
+
+NO_LEADER, LEADER, UNMATCHED = pb.Leader(), pb.Leader(node_id=1), pb.Leader(node_id=1, is_unconfirmed=True)
+
+
+@pytest.mark.parametrize(
+    ("messages", "is_unconfirmed"),
+    [
+        pytest.param([LEADER], False, id="a healthy node"),
+        pytest.param([LEADER, NO_LEADER], False, id="an election after the handshake"),
+        pytest.param([NO_LEADER], True, id="cut off"),
+        pytest.param([NO_LEADER, NO_LEADER], True, id="still cut off"),
+        pytest.param([NO_LEADER, LEADER], False, id="a handshake during an election"),
+        pytest.param([UNMATCHED], True, id="restarted"),
+        pytest.param([UNMATCHED, LEADER], False, id="restarted and matched"),
+    ],
+)
+def test_a_node_is_unconfirmed_until_it_has_a_leader_that_has_matched_its_log(messages, is_unconfirmed):
+    latest = None
+    for message in messages:
+        latest = MemberReport.from_message(2, message, latest)
+    assert latest.is_unconfirmed is is_unconfirmed
