@@ -31,12 +31,18 @@ class ForkedFaultInjectionCluster(FaultInjectionCluster):
 
 
 class FullDiskAwaitingSite(FaultInjectionSite):
-    """Keeps a disk full until its node has noticed. Nodes check once a second, and accept commits meanwhile."""
+    """Waits until a node has noticed that its disk is full, and then that it has space again.
+
+    Nodes check once a second. Until then, they accept commits, or refuse the next drill's verification.
+    """
 
     def heal(self, fault: Fault, names: Sequence[str]) -> None:
         if fault is Fault.FULL_DISK:
             wait_for(lambda: query_state(self).leader not in ("", *names), "leadership to leave the full disk")
         super().heal(fault, names)
+        if fault is Fault.FULL_DISK:
+            members = self.cluster.members
+            wait_for(lambda: all(self.cluster.status(i).disk_free_bytes for i in members), "free disk space")
 
 
 def drill(*arguments: str, timeout: float, name: str = "kill-leader") -> tuple[int, dict]:
