@@ -89,6 +89,7 @@ class Network:
         self.reports_exits = False
         self.entry_seconds: dict[str, float] = {}  # by sending node: how long an entry occupies a slow link
         self._slow_queues: dict[tuple[int, int], deque[tuple[Message, PeerStatus]]] = {}  # by (from, to)
+        self._statuses: dict[tuple[int, int], tuple[float, PeerStatus]] = {}  # the latest delivered, by (from, to)
         self._exit_rng = world.random("exits")
         self._pipes: list[_Pipe] = []
 
@@ -134,7 +135,7 @@ class Network:
         entry_seconds = self.entry_seconds.get(f"n{sender}", 0.0)
         while queue and (ends := began + entry_seconds * len(queue[0][0].entries)) <= self._world.now:
             message, status = queue.popleft()
-            self._deliver(message, encode(message), status)
+            self._deliver(message, encode(message), status, self._world.now)
             began = ends
         if not queue:
             del self._slow_queues[link]
@@ -151,9 +152,9 @@ class Network:
         wire = encode(message)
         for _ in range(copies):
             if rng.random() >= conditions.loss:
-                self._world.after(self.delay(), lambda: self._deliver(message, wire, status))
+                self._world.after(self.delay(), partial(self._deliver, message, wire, status, self._world.now))
 
-    def _deliver(self, message: Message, wire: Any, status: PeerStatus) -> None:
+    def _deliver(self, message: Message, wire: Any, status: PeerStatus, sent_at: float) -> None:
         a, b = message.from_node, message.to_node
         host = self.hosts.get(b)
         if host is None or host.loop is None or (f"n{a}", f"n{b}") in self.cuts:
@@ -165,7 +166,10 @@ class Network:
                 f"{a}->{b} {NAMES[message.type]} t{message.term} {message.log_index}/{message.log_term}"
                 f" +{len(message.entries)} c{message.commit}{' refused' if message.reject else ''}"
             )
-        host.loop.call_soon(host.receive, arrived, status)
+        # Raft must tolerate reordered messages, but real statuses arrive in order.
+        if (a, b) not in self._statuses or sent_at >= self._statuses[a, b][0]:
+            self._statuses[a, b] = sent_at, status
+        host.loop.call_soon(host.receive, arrived, self._statuses[a, b][1])
 
     # ---- snapshots ------------------------------------------------------------------------------------
 
