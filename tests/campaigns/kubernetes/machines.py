@@ -209,6 +209,8 @@ class SiteLife:
             worker.power_off()
             began = time.monotonic()
             status = eventually(lambda: read_status(self.release), "status")
+            if status.startswith("unavailable"):  # the nodes have answered during the election
+                status = read_status(self.release)
             report(f"{machine} is dead, and after {time.monotonic() - began:.0f} s the status is:\n{status}")
             assert status.startswith("degraded")
             eventually(lambda: not worker.is_ready(), "Kubernetes to notice")
