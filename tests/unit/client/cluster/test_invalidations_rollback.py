@@ -130,6 +130,7 @@ class FakeNodeStream:
         self.leader_id = leader_id
         self.kept = kept
         self.history = ""
+        self.kept_tid = tid_of(20)
         self.proceed = asyncio.Event()
         self.requests = asyncio.Queue[bytes]()
         self._after = b""
@@ -146,7 +147,7 @@ class FakeNodeStream:
         await self.proceed.wait()
         self.proceed.clear()
         if self.kept:
-            welcome = pb.Welcome(protocol_version=1, node_id=self.node_id, last_tid=tid_of(20))
+            welcome = pb.Welcome(protocol_version=1, node_id=self.node_id, last_tid=self.kept_tid)
             welcome.leader.node_id = self.leader_id
             return pb.EventBatch(events=[pb.Event(id=1, welcome=welcome)])
         leader = pb.Leader(node_id=2, address="b:1", term=1, history=self.history)
@@ -229,6 +230,30 @@ def test_handshakes_are_repeated_if_the_node_that_gave_the_first_tid_is_gone(mon
         assert await stream.requests.get() == b""
         replicas.begin(tid_of(20))
         assert await stream.requests.get() == tid_of(20)
+        await asyncio.gather(*replicas.stop())
+
+    asyncio.run(asyncio.wait_for(run(), 20.0))
+
+
+@pytest.mark.parametrize("has_stepped_down", [False, True])
+def test_only_a_working_leader_displaces_a_later_node_that_knows_no_leader(has_stepped_down: bool) -> None:
+    async def run() -> None:
+        streams = {"a:1": FakeNodeStream(1, kept=True, leader_id=1), "b:1": FakeNodeStream(2, kept=True)}
+        streams["b:1"].kept_tid = tid_of(30)
+        updates = asyncio.Queue[None]()
+        replicas = client_of(streams, InvalidationQueue(), updates)
+        replicas.resume(tid_of(20), "")
+        replicas.start()
+        streams["a:1"].proceed.set()
+        while not replicas.table.connected():
+            await updates.get()
+        if has_stepped_down:
+            replicas.on_event(replicas.connections["a:1"], pb.Event(leader=pb.Leader()))
+        streams["b:1"].proceed.set()
+        later = replicas.connections["b:1"].replica
+        while not (later.connected or later.last_error):
+            await updates.get()
+        assert later.connected is has_stepped_down
         await asyncio.gather(*replicas.stop())
 
     asyncio.run(asyncio.wait_for(run(), 20.0))
