@@ -21,8 +21,8 @@ class MemberReport(NamedTuple):
     Attributes:
         addresses: The members' advertised addresses, by node id. Empty if the node is only joining.
         timelines: The node's timeline ids, ending with the current id, which is "" if there is none yet.
-        is_unconfirmed: The node may have transactions that a restore of the other nodes has discarded. Either no
-            leader has matched its log since its start, or it has known no leader since the client connected.
+        is_unconfirmed: The node may have transactions that a restore of the other nodes has discarded. Either it
+            says so in `Leader.is_unconfirmed`, or it has known no leader since the client connected.
     """
 
     sender_id: int = 0

@@ -172,7 +172,7 @@ class DriverView(Listeners):
 
     @property
     def is_log_confirmed(self) -> bool:
-        """Whether a leader's log has matched this node's committed entries since the start."""
+        """Whether a leader's log has matched this node's committed entries. See `Leader.is_unconfirmed`."""
         return self._core.is_log_confirmed
 
     @property

@@ -14,6 +14,7 @@ from raftstorage.client import ClientStorage
 from raftstorage.client.cluster import Cluster
 from raftstorage.client.errors import ClientDisconnected
 from raftstorage.node.raft.core import RaftCore
+from raftstorage.node.raft.membership import Change
 from raftstorage.node.raft.types import MessageType
 from ZODB.POSException import ConflictError
 
@@ -66,6 +67,14 @@ def revert_majority(nodes, tmp_path, stop_third=None, **options):
     for directory, copy in copies.items():
         shutil.rmtree(directory)
         copy_volume(copy, directory)
+
+
+def demote_third(nodes):
+    if nodes.wait_for_leader() == 3:
+        nodes.run(nodes.nodes[3].driver.transfer_leader(1))
+    leader = nodes.nodes[nodes.wait_for_leader()].driver
+    nodes.call(lambda: leader.propose_membership(Change(demote=frozenset({3}))))
+    wait_for(lambda: all(3 not in voters for voters in leader.quorum_voter_sets()), "the demotion")
 
 
 def copy_source(db):
@@ -134,8 +143,9 @@ def test_a_client_from_before_the_restore_leaves_a_diverged_node_that_keeps_runn
 
 @pytest.mark.parametrize("client", ["new", "cache file"])
 @pytest.mark.parametrize("leader", ["not elected", "elected"])
+@pytest.mark.parametrize("role", ["voter", "read replica"])
 def test_a_diverged_node_that_was_only_cut_off_gets_no_transaction_into_a_commit(
-    isolated, nodes, tmp_path, client, leader
+    isolated, nodes, tmp_path, client, leader, role
 ):
     def start_majority():
         for number in (1, 2):
@@ -143,8 +153,11 @@ def test_a_diverged_node_that_was_only_cut_off_gets_no_transaction_into_a_commit
         wait_for(lambda: any(nodes.nodes[number].driver.is_ready_leader for number in (1, 2)), "a leader")
 
     options = {"cache_path": tmp_path / "cache"} if client == "cache file" else {}
+    driver = nodes.nodes[3].driver
+    if role == "read replica":
+        demote_third(nodes)
     revert_majority(nodes, tmp_path, partial(isolated.update, {3: []}), **options)
-    wait_for(lambda: not nodes.nodes[3].driver.leader, "node 3's election timeout")
+    wait_for(lambda: not (driver.leader and driver.is_log_confirmed), "node 3's election timeout")
     if leader == "elected":
         start_majority()
     with open_database(nodes, consistency="snapshot", **options) as db:
@@ -209,3 +222,19 @@ def test_a_restarted_follower_is_confirmed_while_idle_and_announces_it_with_the_
         assert copy_source(db) == "kept"
         wait_for(lambda: replica.applied_tid == db.lastTransaction(), "the commit")
         assert not replica.report.is_unconfirmed
+
+
+def test_a_read_replica_is_unconfirmed_only_from_a_partition_until_the_next_commit(isolated, nodes):
+    demote_third(nodes)
+    write_source(nodes, "kept")
+    driver = nodes.nodes[3].driver
+    isolated[3] = []
+    wait_for(lambda: not driver.is_log_confirmed, "the replica's election timeout")
+    with open_database(nodes) as db:
+        replica = find_replica(db, nodes, 3)
+        wait_for(lambda: replica.connected, "the replica")
+        assert replica.report.is_unconfirmed
+        isolated.clear()
+        assert copy_source(db) == "kept"
+        wait_for(lambda: replica.applied_tid == db.lastTransaction(), "the commit")
+        assert (replica.report.is_unconfirmed, replica.last_error) == (False, "")
