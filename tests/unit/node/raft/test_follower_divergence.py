@@ -9,6 +9,7 @@ from raftstorage.node.raft.core import RaftCore
 from raftstorage.node.raft.types import HardState, LogDiverged, Message, MessageType, Output, Role
 
 from tests.support.memory_log import MemoryLog
+from tests.unit.node.raft.raft_cluster import Cluster
 from tests.unit.node.raft.snapshot_clusters import BEGIN, commands, core_on
 
 APPEND, ACK, VOTE_REPLY = MessageType.APPEND, MessageType.APPEND_REPLY, MessageType.VOTE_REPLY
@@ -93,3 +94,16 @@ def test_divergence_at_the_last_committed_entry_is_detected() -> None:
     follower = core_on(disk, 3, node=3)
     with pytest.raises(LogDiverged, match="entry 3 of term 4, but this node committed it with term 2"):
         follower.step(Message(APPEND, 1, 3, 5, log_index=3, log_term=4))
+
+
+def test_a_learner_is_unconfirmed_from_its_election_timeout_until_the_next_append() -> None:
+    cluster = Cluster(voters=(2,), learners=(1,))  # node 1 draws the shortest timeout
+    cluster.elect(2)
+    cluster.settle()
+    cluster.tick(1, cluster[1].config.election_ticks - 1)
+    states = [cluster[1].is_log_confirmed]
+    cluster.tick(1)
+    states.append(cluster[1].is_log_confirmed)
+    cluster.propose(2, b"a")
+    cluster.settle()
+    assert [*states, cluster[1].is_log_confirmed] == [True, False, True]
