@@ -131,10 +131,10 @@ def compare_timelines(client: ClientState, welcome: pb.Welcome) -> Timeline:
 
 
 def _has_outvoted_others(client: ClientState, leader: pb.Leader) -> bool:
-    """Return whether a majority has the log of the node that sent `leader`, and all other nodes are its minority.
+    """Return whether the sender of `leader` is confirmed, and all other connected nodes are unconfirmed members.
 
-    That minority may be cut off, and never learn that it has diverged. A node on an old copy of a smaller cluster
-    can have a majority too, but does not list the other nodes as members.
+    The unconfirmed members may be cut off, and never learn that they have diverged. A node on an old copy of a
+    smaller cluster can be confirmed too, but does not list the other nodes as members.
     """
     members = {member.node_id for member in leader.members}
     outvoted = [node for node in client.unconfirmed_ids if node in members]
