@@ -60,12 +60,14 @@ def open_durable_state(
     max_segment_bytes: int = SEGMENT_BYTES,
     shorten: Callable[[], bool] = lambda: False,
     accepts_loss: bool = False,
+    is_server: bool = True,
 ) -> Iterator[DurableState]:
     """Open the node's log and database, and close them on exit.
 
     Completes a snapshot installation that a crash interrupted. On exit, the database is flushed if `flush()` is
     true. If `shorten()` is also true and the log is fully applied, the log is compacted, because the next start
-    reads all of it. See `Wal.open` for the segment sizes, and `check_log` for `accepts_loss`.
+    reads all of it. See `Wal.open` for the segment sizes, `check_log` for `accepts_loss`, and `RocksStore` for
+    `is_server`.
 
     Raises WalError, EngineError or InstallError if the data is corrupt or inconsistent, and OSError if I/O fails.
     No data is deleted or overwritten until `check_log` has accepted the directory.
@@ -94,7 +96,8 @@ def open_durable_state(
         loss = check_log(wal, flushed, installed, identity, record, accepts_loss=accepts_loss)
         is_marked = bool(read_record(directory.path).finding)  # a compaction must not read a corrupt table
         # RocksDB does not sync the parent of its directory. The log's sync of the same parent makes it durable.
-        databases = Databases(open_store(database, cache_bytes, compacts=not is_marked))
+        store = open_store(database, cache_bytes, compacts=not is_marked, is_server=is_server)
+        databases = Databases(store)
         close.callback(databases.close)
         hint = CommitHint(directory.base_path, wal)
         if not loss:

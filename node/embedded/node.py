@@ -371,6 +371,7 @@ class EmbeddedNode:
                     min_segment_bytes=MIN_SEGMENT_BYTES,
                     max_segment_bytes=MAX_SEGMENT_BYTES,
                     shorten=lambda: self._ready_or_failed.is_set() and not self._has_waiting_processes,
+                    is_server=False,
                 )
             )
             if not identity.node_id:

@@ -53,6 +53,12 @@ class EngineWriteError(EngineError):
     is_corrupt = False
 
 
+class InstallationError(EngineError):
+    """A file of this package is missing or unreadable. The data may be intact."""
+
+    is_corrupt = False
+
+
 class UnsupportedFormat(EngineError):
     """A later release has written the database."""
 

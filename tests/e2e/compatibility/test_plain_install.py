@@ -20,6 +20,8 @@ for part in (raftstorage.client, raftstorage.node, raftstorage.ops, raftstorage.
     assert Path(part.__file__).is_relative_to(place), part.__file__
     assert Path(part.__file__).with_name("py.typed").is_file()
 assert list(Path(raftstorage.proto.__file__).parent.glob("*.proto"))
+from raftstorage.node.engine.store.rocksdb import RocksStore
+RocksStore(place / "store").close()  # a server's store needs a packaged options file
 import ZODB.config
 db = ZODB.config.databaseFromString(f'''
 %import raftstorage.client

@@ -57,7 +57,7 @@ def opened(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Open:
             return made.made
 
         monkeypatch.setattr(rocksdb, "_options", options)
-        return RocksStore(tmp_path / "db")
+        return RocksStore(tmp_path / "db", is_server=False)
 
     return open_store
 
