@@ -18,6 +18,8 @@ log = logging.getLogger(__name__)
 CHECK_INTERVAL_SECONDS, DISK_FULL_RETRY_SECONDS = 1.0, 60.0
 #: How often to poll while the engine cannot be written.
 WRITABLE_POLL_SECONDS = 0.05
+#: Copies of blob chunks wait for a flush at this size. If they filled the memtables, no commit could be applied.
+MAX_UNFLUSHED_COPY_BYTES = 16 << 20
 
 InThread = Callable[[Callable[[], int | None]], Awaitable[int | None]]
 
@@ -72,6 +74,8 @@ async def reclaim(driver: Driver, in_thread: InThread = asyncio.to_thread, gate:
                 if gate.is_closed():
                     return 0
                 linked_files.copy_pending_chunks()
+                if driver.databases.unflushed_bytes() >= MAX_UNFLUSHED_COPY_BYTES:
+                    await driver.flush()
                 await asyncio.sleep(0)
             await asyncio.sleep(loop.time() - begin)  # leave the disk to other work for as long as this step took
     except OperationInterrupted:

@@ -25,7 +25,8 @@ class Engine:
 
     def __init__(self, *steps: int, to_copy: int = 0) -> None:
         self.to_copy = to_copy
-        self.left = 0
+        self.left = self.unflushed = 0
+        self.flushed: list[int] = []
         self.reclaimer = self.linked_files = self  # This fake also stands in for the parts of `Databases`.
         self.steps = steps
         self.tried = 0
@@ -51,13 +52,27 @@ class Engine:
 
     def copy_pending_chunks(self) -> None:
         self.left -= 1
+        self.unflushed += 1 << 20
+
+    def unflushed_bytes(self) -> int:
+        return self.unflushed
+
+    async def flush(self) -> None:
+        self.flushed.append(self.unflushed >> 20)
+        self.unflushed = 0
 
     def mark_reclaimed(self, deletions: bytes) -> None:
         self.done.append(deletions)
 
 
 def driver(engine: Engine, may_write: bool = True) -> Any:
-    return SimpleNamespace(databases=engine, may_write=may_write)
+    return SimpleNamespace(databases=engine, may_write=may_write, flush=engine.flush)
+
+
+def test_copies_wait_for_a_flush_long_before_they_fill_the_memtables() -> None:
+    engine = Engine(0, to_copy=40)
+    assert asyncio.run(reclaim(driver(engine))) == 0
+    assert (engine.flushed, engine.left, engine.done) == ([16, 16], 0, [PACK])
 
 
 def test_live_blob_data_is_copied_before_the_next_step() -> None:
