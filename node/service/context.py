@@ -28,6 +28,7 @@ class NodeContext:
     clock_report: Callable[[], ClockReport]  # whether the other voters agree with `clock`
     directory: Path | None  # where large transactions are spooled; None means the temporary directory
     pack_wait_seconds: float  # how long a pack waits for a lagging subscriber
+    syncs_spools: bool = False  # False for an embedded node, which has no leadership to lose
     bounds: AdmissionLimits = field(default_factory=AdmissionLimits)
     versions: Versions = VERSIONS
     share: ReadShare = DEFAULT_READ_SHARE

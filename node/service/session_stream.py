@@ -22,8 +22,8 @@ Context: TypeAlias = "grpc.aio.ServicerContext[pb.RequestBatch, pb.EventBatch]"
 
 #: A session yields to the event loop after this many consecutive requests.
 MAX_REQUESTS_PER_SLICE = 64
-#: A long read delays the session's pings, so the node reports at this interval that it is working. The client
-#: would otherwise consider the node late, and repeat the read on another node.
+#: A long read or the flush of a spool delays the session's pings, so the node reports at this interval that it is
+#: working. The client would otherwise consider the node late, and repeat its reads on another node.
 WORKING_NOTICE_SECONDS = 0.04
 _NO_REQUEST = pb.Request()
 _WORKING_NOTICE = pb.Event(ping=pb.Ping())
@@ -82,9 +82,9 @@ async def read_requests(
                 await _reject_oversized(session, request)
                 continue
             if session.handshake_done:
-                long_read = handle(session, request)
-                if long_read is not None:
-                    await _wait_for_long_read(session, long_read)
+                work = handle(session, request)
+                if work is not None:
+                    await _wait_with_notices(session, work)
             elif not await handshake(session, request):
                 return
             session.handshake_done = True
@@ -96,7 +96,7 @@ async def read_requests(
         batch, request = None, _NO_REQUEST  # an idle session must not keep its last batch in memory
 
 
-async def _wait_for_long_read(session: ClientSession, long_read: Awaitable[None]) -> None:
+async def _wait_with_notices(session: ClientSession, work: Awaitable[None]) -> None:
     timer: asyncio.TimerHandle
 
     def send_notice() -> None:
@@ -107,7 +107,7 @@ async def _wait_for_long_read(session: ClientSession, long_read: Awaitable[None]
     loop = asyncio.get_running_loop()
     timer = loop.call_later(WORKING_NOTICE_SECONDS, send_notice)
     try:
-        await long_read
+        await work
     finally:
         timer.cancel()
 

@@ -99,6 +99,7 @@ class SharedResources:
         services: The service of each database, by its number.
         sessions: The sessions of all databases.
         request_count: The number of client requests received, except those of clients that wait for a pack.
+        spool_lock: Held while a spool is flushed, which bounds the unsynced data of all spools together.
         tier_reader: Reads offloaded blobs from the blob store.
     """
 
@@ -110,6 +111,7 @@ class SharedResources:
         self.budgets = Budgets()
         self.joint_commits = JointCommits(driver.propose)
         self.pack_slices = PackSlices()
+        self.spool_lock = asyncio.Lock()
         self.tier_reader = TierReader(limits.blob_store)
         self.drain_rate = DrainRate()
         self.ticker = Ticker(tick_seconds, lambda now: self.drain_rate.tick(now, driver.backlog.items > 0))

@@ -98,6 +98,10 @@ class MergeLocks:
             self._next_lease_seconds.popitem(last=False)
         return freed
 
+    def extend_leases(self, owner: object, seconds: float) -> None:
+        for transaction_id in self._select(lambda lock: lock.owner is owner):
+            self.held[transaction_id].deadline += seconds
+
     def clear(self) -> None:
         """Forget all merge locks. The caller clears the lock table."""
         self.held.clear()

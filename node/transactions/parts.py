@@ -14,6 +14,7 @@ from itertools import chain
 from raftstorage.node.engine.types import Z64
 from raftstorage.node.replica.budgets import Budget, Share
 from raftstorage.node.transactions.errors import busy, failure
+from raftstorage.node.transactions.spooling import SyncedSpool
 from raftstorage.proto import HISTORY_LEVEL, MAX_PART_OBJECTS
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.util.files import Spool
@@ -212,7 +213,7 @@ class TransactionParts:
         transaction_id: bytes,
         max_record_bytes: int,
         free_queue: DeferredFreeQueue | None = None,
-        spool: Callable[[], Spool] = Spool,
+        spool: Callable[[], Spool | SyncedSpool] = Spool,
     ) -> None:
         self.transaction_id = transaction_id
         self._max_record_bytes = max_record_bytes
@@ -229,7 +230,7 @@ class TransactionParts:
         # Each entry, or its offset and length in the spool file.
         self._commands: list[bytes | tuple[int, int]] = []
         self._make_spool = spool
-        self._spool: Spool | None = None
+        self._spool: Spool | SyncedSpool | None = None
 
     def __len__(self) -> int:
         return len(self._commands)
@@ -260,8 +261,13 @@ class TransactionParts:
                 self._spool = self._make_spool()
             self._commands.append((self._spool.append(command), len(command)))
         except OSError as error:
-            return failure(pb.STORAGE_FULL, f"cannot spool a large transaction to the leader's disk: {error}")
+            return spool_failure(error)
         return None
+
+    @property
+    def spool_to_flush(self) -> SyncedSpool | None:
+        """The spool, if it has to be flushed before a part is added or proposed."""
+        return self._spool if isinstance(self._spool, SyncedSpool) and self._spool.is_flush_due else None
 
     def complete(self, rest: pb.Transaction, size: int, level: int) -> pb.Failure | None:
         """Add `rest`, the `size` bytes of the transaction that came with the Vote or Commit.
@@ -277,6 +283,8 @@ class TransactionParts:
         problem = None if rest.tid else self._undo_check.check(level)
         if problem is not None:
             return problem
+        if isinstance(self._spool, SyncedSpool):
+            self.memory_bytes += len(self._spool.buffer)
         return self._merge(rest, size)
 
     def _merge(self, transaction: pb.Transaction, size: int) -> pb.Failure | None:
@@ -415,7 +423,7 @@ class PartAssembler:
     """
 
     def __init__(
-        self, limits: PartLimits, spool: Callable[[], Spool] = Spool, budget: Budget | None = None
+        self, limits: PartLimits, spool: Callable[[], Spool | SyncedSpool] = Spool, budget: Budget | None = None
     ) -> None:
         self._limits = limits
         self._spool = spool
@@ -472,6 +480,9 @@ class PartAssembler:
 
         Returns None if `count` is 0, and a failure if the parts were rejected or are missing.
         """
+        # Only a deferred request, or one on a direct stream, can arrive during a flush. The sync may still fail.
+        if count and self.find_spool_to_flush(owner, transaction_id) is not None:
+            return busy("the leader is still writing the transaction's parts; try again", retry_after_ms=0)
         assembly = self.drop(owner, transaction_id)
         if not count:
             return None
@@ -489,6 +500,16 @@ class PartAssembler:
         """Return the number of bytes received for a transaction."""
         assembly = self._owners.get(owner, {}).get(transaction_id)
         return 0 if assembly is None else assembly.parts.size
+
+    def find_spool_to_flush(self, owner: object, transaction_id: bytes) -> SyncedSpool | None:
+        """See `TransactionParts.spool_to_flush`."""
+        assembly = self._owners.get(owner, {}).get(transaction_id)
+        return None if assembly is None else assembly.parts.spool_to_flush
+
+    def extend_timeouts(self, owner: object, seconds: float) -> None:
+        """Give a session more time for the next part of each of its transactions."""
+        for assembly in self._owners.get(owner, {}).values():
+            assembly.deadline += seconds
 
     def reject(
         self, owner: object, transaction_id: bytes, number: int, rejection: pb.Failure, now: float
@@ -578,6 +599,10 @@ class PartAssembler:
         assembly.parts = TransactionParts(assembly.parts.transaction_id, 0)
         assembly.rejection = rejection
         return rejection
+
+
+def spool_failure(error: OSError) -> pb.Failure:
+    return failure(pb.STORAGE_FULL, f"cannot spool a large transaction to the leader's disk: {error}")
 
 
 def _parts_missing() -> pb.Failure:

@@ -37,6 +37,10 @@ _OFF64_ZERO = ctypes.c_int64(0)
 #: A `SyncBatch` syncs up to this many paths individually. For more paths, it makes one `os.sync` call.
 MAX_INDIVIDUAL_SYNCS = 64
 _WRITE_BUFFER_BYTES = 1 << 20
+#: A job syncs a large file after each step of this size, so that a log on the same disk waits behind little.
+BULK_SYNC_BYTES = 4 << 20
+#: A temporary file up to this size is usually deleted before the kernel writes it, so a sync would only add load.
+MAX_UNSYNCED_TEMPORARY_BYTES = 64 << 20
 #: The errors of a directory that this account cannot read, or that its file system cannot sync.
 _UNSYNCABLE_ERRNOS = (errno.EACCES, errno.EPERM, errno.EINVAL, errno.ENOTSUP, errno.ENOSYS, errno.EBADF)
 
@@ -51,6 +55,12 @@ def sync(descriptor: int) -> None:
     """Make a file's contents and length durable. Raises OSError on failure."""
     if _F_FULLFSYNC is None or not _try_full_fsync(descriptor, _F_FULLFSYNC):
         getattr(os, "fdatasync", os.fsync)(descriptor)
+
+
+def sync_as_it_grows(descriptor: int, size: int, added_bytes: int) -> None:
+    """Sync a file whose last `added_bytes` have completed a step of BULK_SYNC_BYTES. Raises OSError on failure."""
+    if size % BULK_SYNC_BYTES < added_bytes:
+        sync(descriptor)
 
 
 def sync_directory(directory: Path) -> None:
@@ -208,9 +218,15 @@ class Spool:
 
     def __del__(self) -> None:
         if hasattr(self, "_file"):
-            self._file.close()
+            self.close()
 
-    def append(self, data: bytes) -> int:
+    def close(self) -> None:
+        self._file.close()
+
+    def fileno(self) -> int:
+        return self._file.fileno()
+
+    def append(self, data: bytes | bytearray) -> int:
         """Append `data` and return its offset. Raises OSError, without appending anything, if the disk is full."""
         with self._lock:
             offset = self.size

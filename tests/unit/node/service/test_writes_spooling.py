@@ -1,0 +1,223 @@
+"""The leader syncs a large transaction's spool as it grows. The disk's sync is a mock that the test releases.
+
+The rule: no thread of the event loop touches the spool's file except to read it, a node syncs one batch at a time,
+and the wait costs the session nothing.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+import gc
+import os
+import queue
+import threading
+
+import pytest
+from raftstorage.node.engine.types import EngineWriteError
+from raftstorage.node.raft.types import Role
+from raftstorage.node.service.settings import ServiceSettings
+from raftstorage.node.transactions import parts, spooling
+from raftstorage.proto import INTERLEAVED_LEVEL
+from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.util.files import Spool
+
+from tests.support.transaction_parts import split_transaction
+from tests.unit.node.service.harness import oid, run, stopped_clock, world
+
+A, B, C = b"A" * 16, b"B" * 16, b"C" * 16
+RECORD_BYTES, BATCH_BYTES, LEASE_SECONDS = 1000, 2500, 12
+#: The first part stays in memory, and the next three complete the first batch.
+PARTS_TO_FIRST_SYNC = 4
+
+
+class MockDisk:
+    """Each sync records the size of its file, and waits for an outcome: None or an error number."""
+
+    def __init__(self):
+        self.sizes, self.threads, self.outcomes = [], set(), queue.SimpleQueue()
+
+    def sync(self, descriptor):
+        self.sizes.append(os.fstat(descriptor).st_size)
+        self.threads.add(threading.current_thread())
+        if number := self.outcomes.get(timeout=30):
+            raise OSError(number, os.strerror(number))
+
+    def release(self, count=100):
+        for _ in range(count):
+            self.outcomes.put(None)
+
+
+@pytest.fixture
+def disk(monkeypatch):
+    monkeypatch.setattr(parts, "MAX_IN_MEMORY_BYTES", 0)
+    monkeypatch.setattr(spooling, "BATCH_BYTES", BATCH_BYTES)
+    monkeypatch.setattr(spooling, "sync", (mock := MockDisk()).sync)
+    return mock
+
+
+def start_leader(directory, *, syncs_spools=True):
+    limits = ServiceSettings(lease_ms=1000 * LEASE_SECONDS)
+    return world(limits, directory=directory, syncs_spools=syncs_spools, level=lambda: INTERLEAVED_LEVEL)
+
+
+def data_of(number):
+    return bytes([number]) * RECORD_BYTES
+
+
+async def send_large(client, transaction_id, first=1, count=PARTS_TO_FIRST_SYNC):
+    """Send one record in each part, and return the parts' request ids and the Commit."""
+    records = [pb.NewRecord(oid=oid(n), data=data_of(n)) for n in range(first, first + count)]
+    bodies, rest = split_transaction(pb.Transaction(records=records), [1] * count)
+    ids = await client.send_parts(transaction_id, bodies)
+    return ids, pb.Commit(transaction_id=transaction_id, transaction=rest, parts=len(bodies))
+
+
+async def connect(env):
+    client = env.connect()
+    await client.hello()
+    return client
+
+
+async def wait_for_notice(client):
+    """Wait until the node says that it is working, which it does only while the stream is paused."""
+    while (event := await client.event()).id or not event.HasField("ping"):
+        pass
+
+
+@pytest.mark.parametrize("count", [3, 4, 5, 11])
+@pytest.mark.parametrize("syncs_spools", [True, False], ids=["node", "embedded"])
+@run
+async def test_a_spool_is_synced_in_batches_and_read_back_whole(tmp_path, disk, count, syncs_spools):
+    disk.release()
+    async with start_leader(tmp_path, syncs_spools=syncs_spools) as env:
+        client = await connect(env)
+        tid = (await client.ask(commit=(await send_large(client, A, count=count))[1])).committed.tid
+        for number in range(1, count + 1):
+            assert env.driver.engine.reader.load_serial(oid(number), tid) == data_of(number)
+    assert len(disk.sizes) == ((count - 1) // 3 if syncs_spools else 0)
+    growth = [after - before for before, after in zip([0, *disk.sizes], disk.sizes, strict=False)]
+    assert all(BATCH_BYTES <= each < BATCH_BYTES + RECORD_BYTES for each in growth)
+    assert threading.current_thread() not in disk.threads
+
+
+@run
+async def test_a_sync_pauses_only_its_stream_and_no_other_spool_is_synced_meanwhile(tmp_path, disk):
+    async with start_leader(tmp_path) as env:
+        first, second, small = [await connect(env) for _ in range(3)]
+        commits = []
+        for client, transaction_id, number in ((first, A, 10), (second, B, 20)):
+            commits.append(await client.send(commit=(await send_large(client, transaction_id, number))[1]))
+            await wait_for_notice(client)
+        assert (await small.commit(1, 1)).HasField("committed")
+        assert len(disk.sizes) == 1
+        assert env.driver.transactions == 1
+        disk.release()
+        assert (await first.answer(commits[0])).HasField("committed")
+        assert (await second.answer(commits[1])).HasField("committed")
+
+
+@pytest.mark.parametrize("late_seconds", [-LEASE_SECONDS / 2, 1])
+@run
+async def test_a_pause_counts_against_no_deadline_of_its_session(tmp_path, disk, late_seconds):
+    """The vote and the parts keep the time that they had before the pause. Another session gains no time."""
+    async with start_leader(tmp_path) as env:
+        client, other = await connect(env), await connect(env)
+        for each, transaction_id, number in ((client, B, 50), (other, C, 60)):
+            body = pb.Transaction(records=[pb.NewRecord(oid=oid(number), data=b"x")]).SerializeToString()
+            await each.ask(vote=pb.Vote(transaction_id=transaction_id, transaction=body))
+        _, commit = await send_large(client, A)
+        await wait_for_notice(client)
+        with stopped_clock() as clock:
+            clock.return_value += 2 * LEASE_SECONDS
+            env.service.tick(clock.return_value)
+            assert (await other.ask(finish=pb.Finish(transaction_id=C))).failure.reason == pb.LEASE_EXPIRED
+            disk.release()
+            await client.ask(ping=pb.Ping())
+            clock.return_value += LEASE_SECONDS + late_seconds
+            env.service.tick(clock.return_value)
+            assert any(A in each.ping.advancing_ids for each in [*client.seen, await client.event()])
+            outcomes = [await client.ask(finish=pb.Finish(transaction_id=B)), await client.ask(commit=commit)]
+        assert [each.HasField("committed") for each in outcomes] == [late_seconds < 0] * 2
+
+
+@pytest.mark.parametrize("number", [errno.ENOSPC, errno.EDQUOT])
+@run
+async def test_a_full_disk_fails_only_the_transaction(tmp_path, disk, number):
+    disk.outcomes.put(number)
+    disk.release()
+    async with start_leader(tmp_path) as env:
+        client = await connect(env)
+        ids, commit = await send_large(client, A)
+        assert (await client.answer(ids[-1])).failure.reason == pb.STORAGE_FULL
+        assert (await client.ask(commit=commit)).failure.reason == pb.STORAGE_FULL
+        assert (await client.ask(commit=(await send_large(client, A))[1])).HasField("committed")
+        assert not env.driver.failed
+
+
+@run
+async def test_a_spool_that_cannot_be_created_fails_only_the_transaction(tmp_path, disk):
+    async with start_leader(tmp_path / "missing") as env:
+        client = await connect(env)
+        assert (await client.ask(commit=(await send_large(client, A))[1])).failure.reason == pb.STORAGE_FULL
+        assert not env.driver.failed
+
+
+@pytest.mark.parametrize("meanwhile", ["nothing", "the session ends", "the leader steps down"])
+@run
+async def test_any_other_failed_sync_is_fatal_and_commits_nothing(tmp_path, disk, meanwhile):
+    async with start_leader(tmp_path) as env:
+        client = await connect(env)
+        await client.send(commit=(await send_large(client, A))[1])
+        await wait_for_notice(client)
+        if meanwhile == "the session ends":
+            await env.service.close()
+        elif meanwhile == "the leader steps down":
+            env.driver.become(Role.FOLLOWER, 2)
+        disk.outcomes.put(errno.EIO)
+        await env.driver.ended.wait()
+    assert [type(each) for each in env.driver.failed] == [EngineWriteError]
+    assert (len(disk.sizes), env.driver.transactions) == (1, 0)
+
+
+@run
+async def test_a_deferred_commit_does_not_take_parts_whose_sync_is_running(tmp_path, disk):
+    async with start_leader(tmp_path) as env:
+        client = await connect(env)
+        env.driver.become(Role.LEADER, 1)
+        early = await client.send(commit=pb.Commit(transaction_id=A, parts=PARTS_TO_FIRST_SYNC))
+        _, commit = await send_large(client, A)
+        await wait_for_notice(client)
+        env.driver.ready()
+        assert (await client.answer(early)).failure.reason == pb.BUSY
+        disk.release()
+        assert (await client.ask(commit=commit)).HasField("committed")
+
+
+@pytest.mark.parametrize("end", ["commit", "abort", "disconnect", "step down"])
+@run
+async def test_a_thread_deletes_the_spool(tmp_path, disk, monkeypatch, end):
+    closed, close, loop = asyncio.Queue(), Spool.close, asyncio.get_running_loop()
+
+    def record_close(spool):
+        if not spool._file.closed:
+            loop.call_soon_threadsafe(closed.put_nowait, threading.current_thread())
+        close(spool)
+
+    gc.collect()
+    monkeypatch.setattr(Spool, "close", record_close)
+    disk.release()
+    async with start_leader(tmp_path) as env:
+        client = await connect(env)
+        _, commit = await send_large(client, A)
+        await client.ask(ping=pb.Ping())
+        assert closed.empty()
+        if end == "commit":
+            await client.ask(commit=commit)
+        elif end == "abort":
+            await client.ask(abort=pb.Abort(transaction_id=A))
+        elif end == "disconnect":
+            await env.service.close()
+        else:
+            env.driver.become(Role.FOLLOWER, 2)
+        assert await closed.get() is not threading.current_thread()
