@@ -16,7 +16,11 @@ from raftstorage.ops.output.progress import track_bytes
 from raftstorage.ops.supervision import report_transfer
 from raftstorage.proto import BLOB_CHUNK_BYTES
 from raftstorage.proto.stores.window import RequestWindow
-from raftstorage.proto.util.files import explain_full_temporary_directory
+from raftstorage.proto.util.files import (
+    MAX_UNSYNCED_TEMPORARY_BYTES,
+    explain_full_temporary_directory,
+    sync_as_it_grows,
+)
 
 #: A blob's digest and size, as `sort_blobs` stores them.
 BLOB_ENTRY = Struct(">32sQ")
@@ -62,6 +66,8 @@ def download_blob(archive: Archive, blob: BlobInfo) -> IO[bytes]:
     try:
         for data in archive.stream_blob(blob.digest):
             file.write(data)  # `writelines` would keep the whole blob in memory
+            if blob.size > MAX_UNSYNCED_TEMPORARY_BYTES:
+                sync_as_it_grows(file.fileno(), file.tell(), len(data))
         file.seek(0)
     except BaseException as error:
         explain_full_temporary_directory(error)

@@ -29,7 +29,7 @@ from raftstorage.client.cluster.calls.admin import (
     report_test_restore,
     subscribe,
 )
-from raftstorage.client.cluster.calls.blobs import download
+from raftstorage.client.cluster.calls.blobs import TemporarySink, download
 from raftstorage.client.cluster.calls.filling import read_fill_state
 from raftstorage.client.cluster.calls.times import read_clock_evidence
 from raftstorage.client.storage.history.snapshot_reader import SnapshotReader
@@ -320,7 +320,7 @@ class ClusterSource(Source):
         # the caller closes the file
         file = tempfile.TemporaryFile()  # noqa: SIM115
         try:
-            download(self.cluster, record.oid, record.tid, record.tid, file.fileno())
+            download(self.cluster, record.oid, record.tid, record.tid, file.fileno(), TemporarySink)
             file.seek(0)
         except BaseException:
             file.close()

@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import NamedTuple
 
-from raftstorage.client.cluster.calls.blobs import FileSink, download
+from raftstorage.client.cluster.calls.blobs import TemporarySink, download
 from raftstorage.client.cluster.cluster import Cluster
 from raftstorage.client.errors import BlobDamaged, ClientDisconnected, ClusterError, RequestRefused
 from raftstorage.client.storage.history.transaction_reader import TransactionReader
@@ -380,7 +380,7 @@ class Offloader:
         report_transfer(blob.size)
         with tempfile.TemporaryFile(prefix="raftstorage-offload-") as file:
             try:
-                download(connection, oid, serial, serial, file.fileno(), FileSink)
+                download(connection, oid, serial, serial, file.fileno(), TemporarySink)
             except RequestRefused as refused:
                 if refused.reason != pb.NO_SUCH_OBJECT:
                     raise ClientDisconnected(f"cannot download a blob: {refused.failure.message}") from refused

@@ -29,7 +29,7 @@ from raftstorage.proto import (
 )
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.carried_blobs import CarriedBlob
-from raftstorage.proto.util.files import start_writeback, sync
+from raftstorage.proto.util.files import MAX_UNSYNCED_TEMPORARY_BYTES, start_writeback, sync, sync_as_it_grows
 from raftstorage.proto.util.malloc import keep_freed_memory
 
 from ..blob_pipe import Pipe
@@ -197,6 +197,17 @@ class FileSink(Pipe):
         with self._condition:
             self._condition.wait_for(lambda: self._closed or self._pieces)
             return self._pieces.popleft() if self._pieces else None
+
+
+class TemporarySink(FileSink):
+    """Writes a job's download to a temporary file. It syncs a large file as it grows, because a node may share
+    the disk.
+    """
+
+    def _append(self, data: bytes) -> None:
+        super()._append(data)
+        if self.size > MAX_UNSYNCED_TEMPORARY_BYTES:
+            sync_as_it_grows(self.descriptor, self.written, len(data))
 
 
 Sink = TypeVar("Sink", bound=FileSink)
