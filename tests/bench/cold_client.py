@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import random
+import select
 import subprocess
 import sys
 import tempfile
@@ -17,7 +18,10 @@ from typing import Any, NamedTuple
 
 import ZEO
 from raftstorage.client import ClientStorage
+from raftstorage.client.cluster import Call
+from raftstorage.client.storage.history.transaction_reader import TransactionReader
 from raftstorage.ops.bench.postgresql import open_relstorage
+from raftstorage.proto.storage_pb2 import LoadBefore
 from ZODB.Connection import TransactionMetaData
 from ZODB.FileStorage import FileStorage
 from ZODB.serialize import referencesf
@@ -54,8 +58,8 @@ class Target(NamedTuple):
             self.address, tls=self.tls, consistency="latest", blob_dir=blobs, warm_start=warm_start
         )
 
-    def run_command(self, *words: object) -> None:
-        options = ["--cluster", self.address, *(["--tls", self.tls] if self.tls else [])]
+    def run_command(self, *words: object, address_option: str = "--cluster") -> None:
+        options = [address_option, self.address, *(["--tls", self.tls] if self.tls else [])]
         command = [sys.executable, "-m", "raftstorage.ops", *map(str, words), *options]
         done = subprocess.run(command, capture_output=True, text=True, check=False)
         if done.returncode:
@@ -130,6 +134,29 @@ def pack_beside_thread(storage: Any) -> None:
         sum(range(1000))
 
 
+def export(target: Target) -> None:
+    file, blobs = f"{target.scratch}/Data.fs", f"{target.scratch}/exported-blobs"
+    target.run_command("export", file, "--blob-dir", blobs, address_option="--from")
+
+
+def read_as_secondary_site(storage: Any) -> None:
+    """Read what a secondary site's first copy reads, without storing it."""
+    last = storage.lastTransaction()
+    reader = TransactionReader(storage.cluster, last, on_pack="continue", with_small_blobs=True)
+    for event in reader.events(bytes(8), 0, last):
+        if hasattr(event, "transaction_id"):
+            list(event)
+
+
+def load_without_pause(storage: Any) -> None:
+    """Request one cached object until the next line of input, and print the number of loads."""
+    count = 0
+    while not select.select([0], [], [], 0)[0]:
+        storage.cluster.read(Call("load_before", LoadBefore(oid=p64(1), before=b"\x7f" * 8)))
+        count += 1
+    print(count, flush=True)
+
+
 EVENTS: dict[str, Callable[[Target, Any], Work]] = {
     "loads": lambda target, storage: partial(load_all, storage, target.sample_oids(1000)),
     "commit1": partial(plan_commits, objects=1, commits=500),
@@ -141,6 +168,9 @@ EVENTS: dict[str, Callable[[Target, Any], Work]] = {
     "workers8": lambda target, storage: partial(start_workers, target, 8),
     "workers24": lambda target, storage: partial(start_workers, target, 24),
     "backup": lambda target, storage: partial(target.run_command, "backup", f"{target.scratch}/backup"),
+    "export": lambda target, storage: partial(export, target),
+    "follow": lambda target, storage: partial(read_as_secondary_site, storage),
+    "busy-client": lambda target, storage: partial(load_without_pause, storage),
     "verify": lambda target, storage: partial(target.run_command, "verify"),
     "pack": lambda target, storage: partial(pack, storage),
     "pack-beside-thread": lambda target, storage: partial(pack_beside_thread, storage),

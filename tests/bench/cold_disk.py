@@ -3,8 +3,9 @@
     python -m tests.bench.cold_disk DIRECTORY EVENT... [--cache rebooted] [--system raft]... [--before PYTHON]
 
 Requires Linux and a C compiler. The first run builds a site in DIRECTORY. Each run of an event starts servers on a
-fresh copy. The events are listed in cold_client.py. The systems are raft (three nodes with TLS), zeo, relstorage
-and embedded, which has neither the emulation nor the small writer.
+fresh copy. The events are listed in cold_client.py. The systems are raft (three nodes with TLS), single (one
+node), zeo, relstorage and embedded, which has neither the emulation nor the small writer. `--load` adds a client
+that loads without a pause.
 
 - rebooted: empty caches that can hold the whole site.
 
@@ -49,6 +50,7 @@ COLUMNS = {
     "Nodes' CPU ms": median,
     "Emulated reads": median,
     "Real kB": median,
+    "Busy client's loads/s": median,
     "Elections": max,
     "Stall ms": max,
     "Commit p99 ms": max,
@@ -106,7 +108,9 @@ def read_counters(cluster: ColdCluster) -> dict[str, float]:
     }
 
 
-def measure_event(testbed: Testbed, event: str, cache: Cache, latency_ms: float, side: Side) -> dict[str, float]:
+def measure_event(
+    testbed: Testbed, event: str, cache: Cache, latency_ms: float, has_load: bool, side: Side
+) -> dict[str, float]:
     is_packed, is_scaled = event.startswith("pack"), cache is Cache.SCALED
     template = testbed.prepare(side.system, is_packed=is_packed)
     with ExitStack() as stack:
@@ -116,6 +120,11 @@ def measure_event(testbed: Testbed, event: str, cache: Cache, latency_ms: float,
         target, volumes, cluster = stack.enter_context(servers)
         program = Program(Path(cold_client.__file__), event, json.dumps(target), python=side.client_python)
         stack.enter_context(program).read_line()
+        if has_load:
+            loader = Program(
+                Path(cold_client.__file__), "busy-client", json.dumps(target), python=side.client_python
+            )
+            stack.enter_context(loader).read_line()
         before = read_counters(cluster) if cluster else {}
         set_page_cache(data, cache)
         stopped, writer = Event(), None
@@ -126,9 +135,14 @@ def measure_event(testbed: Testbed, event: str, cache: Cache, latency_ms: float,
         for volume in volumes if cache in (Cache.REBOOTED, Cache.SCALED) else ():
             volume.turn_on(latency_ms, testbed.objects * (50 if is_packed else 100) if is_scaled else 1 << 40)
         since = time.monotonic()
+        if has_load:
+            loader.write_line()
         program.write_line()
         figures = {"ms": 1000 * float(program.read_line())}
         stopped.set()
+        if has_load:
+            loader.write_line()
+            figures["Busy client's loads/s"] = int(loader.read_line()) / float(loader.read_line())
         if writer:
             figures |= writer.result()
         if cluster:
@@ -147,14 +161,19 @@ def main(
     rounds: int = 3,
     objects: int = 100_000,
     latency_ms: float = 1,
+    load: bool = False,
 ) -> None:
     testbed = Testbed(directory.resolve() / str(objects), objects, before or sys.executable)
     sides = {name: Side(name, sys.executable, client) for name in system or ["raft"]}
     if before:
-        sides |= {f"{name}, before": Side(name, before, before) for name in sides if name in ("raft", "embedded")}
+        sides |= {
+            f"{name}, before": Side(name, before, before)
+            for name in sides
+            if name in ("raft", "single", "embedded")
+        }
     heading("Event", *COLUMNS)
     for event in events:
-        measure = partial(measure_event, testbed, event, cache, latency_ms)
+        measure = partial(measure_event, testbed, event, cache, latency_ms, load)
         for name, runs in measure_alternately(sides, measure, rounds).items():
             cells = (pick(each[key] for each in runs) if key in runs[0] else "" for key, pick in COLUMNS.items())
             row(f"{event}: {name}", *cells)

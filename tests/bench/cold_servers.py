@@ -26,6 +26,7 @@ from tests.support.polling import wait_for
 
 #: The history is ten years long, and ends 30 days ago. A pack to this age leaves 1% for the nightly pack.
 PREVIOUS_PACK_DAYS = 66
+NODE_COUNTS = {"raft": 3, "single": 1}
 #: The size of the structure `disk` in cold_disk.c.
 VOLUME_STATE_BYTES = 64 + (24 << 20)
 _LOG_EVERY_LAG = """
@@ -112,11 +113,12 @@ class Testbed:
     @contextmanager
     def serve(self, system: str, data: Path, python: str, cache_mib: int = 64) -> Iterator[Servers]:
         cluster, tls = None, None
-        names = ["node-1", "node-2", "node-3"] if system == "raft" else ["db"]
+        count = NODE_COUNTS.get(system, 0)
+        names = [f"node-{i + 1}" for i in range(count)] or ["db"]
         volumes = [Volume(self._library, data / name) for name in names]
         with ExitStack() as stack:
-            if system == "raft":
-                cluster = ColdCluster(3, data, tls=True, start_timeout=90, log_keep_mib=0, cache_mib=cache_mib)
+            if count:
+                cluster = ColdCluster(count, data, tls=True, start_timeout=90, log_keep_mib=0, cache_mib=cache_mib)
                 cluster.volumes, cluster.interpreter = volumes, python
                 address, tls = stack.enter_context(cluster).addresses, str(cluster.certificates.operator)
             elif system == "zeo":
