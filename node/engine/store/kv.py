@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from concurrent.futures import Future
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol
@@ -62,6 +63,12 @@ class KeySpace(Protocol):
 
     def get_many(self, family: str, keys: Sequence[bytes]) -> Sequence[bytes | None]:
         """Return the value of each key. This takes about half the time of calling `get` for each key."""
+
+    def warm(self, family: str, keys: Sequence[bytes]) -> list[Future[None]]:
+        """Start to read the keys into the caches, in other threads, and return those reads. No read fails.
+
+        The store may skip some or all of the keys.
+        """
 
     def find_neighbors(self, family: str, key: bytes) -> tuple[Item | None, bytes | None]:
         """Return the object's item with the greatest key <= `key`, and its smallest key > `key`, if they exist."""

@@ -8,6 +8,7 @@ still selects one object. This halves the time of a lookup, and limits a named d
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from concurrent.futures import Future
 
 from raftstorage.node.engine.store.blob_files import BlobFiles
 from raftstorage.node.engine.store.kv import NAMED_FAMILIES, Change, DeleteRange, FamilyRange, Item, KeyValueStore
@@ -76,6 +77,9 @@ class SlotStore:
 
     def get_many(self, family: str, keys: Sequence[bytes]) -> Sequence[bytes | None]:
         return self._store.get_many(NAMED_FAMILIES[family], [self._encode(family, key) for key in keys])
+
+    def warm(self, family: str, keys: Sequence[bytes]) -> list[Future[None]]:
+        return self._store.warm(NAMED_FAMILIES[family], [self._encode(family, key) for key in keys])
 
     def find_neighbors(self, family: str, key: bytes) -> tuple[Item | None, bytes | None]:
         if key[:2] != _OID_PADDING:

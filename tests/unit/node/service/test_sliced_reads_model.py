@@ -50,8 +50,9 @@ def read_everything(engine, seed):
     )
 
 
+@pytest.mark.parametrize("page_seconds", [-1, 0, 1])
 @pytest.mark.parametrize("spent_share", [0.3, 1])
-def test_time_changes_no_read(request, spent_share):
+def test_time_changes_no_read(request, monkeypatch, spent_share, page_seconds):
     rng, engine = random.Random(request.config.getoption("--seed")), MemoryEngine()
     budget = engine.state.time_budget
     budget.clock = rng.random
@@ -62,7 +63,9 @@ def test_time_changes_no_read(request, spent_share):
             budget.deadline, seed = None, rng.random()
             expected = read_everything(engine, seed)
             budget.deadline = 1 - spent_share
-            assert read_everything(engine, seed) == expected
+            with monkeypatch.context() as patch:
+                patch.setattr(handlers, "MAX_PAGE_SECONDS", page_seconds)
+                assert read_everything(engine, seed) == expected
     assert expected[0]
 
 
