@@ -17,6 +17,8 @@ from collections import deque
 from collections.abc import Callable
 from typing import TypeVar, TypeVarTuple
 
+from raftstorage.proto.util.pacing import Pacer
+
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
 
@@ -38,7 +40,8 @@ class TimeBudget:
         writes: Runs the requests that need the leader.
         checks: Runs the further steps of conflict checks.
         applying: Applies log entries.
-        background: Runs packs and verifications, which choose their own pauses.
+        background: Runs packs and verifications, which pause as a `Pacer` says.
+        count_requests, is_gil_contended: See `Pacer`. The storage service sets them.
     """
 
     def __init__(self) -> None:
@@ -47,6 +50,12 @@ class TimeBudget:
         self.reads, self.long_reads = Lane(self), Lane(self)
         self.writes, self.checks = Lane(self), Lane(self)
         self.applying, self.background = Lane(self, APPLY_SHARE_SECONDS), Lane(self)
+        self.count_requests: Callable[[], int] = int
+        self.is_gil_contended: Callable[[], bool] = bool
+
+    def create_pacer(self, max_factor: float) -> Pacer:
+        """Return the pacer for a job that begins now."""
+        return Pacer(self.count_requests, max_factor, self.is_gil_contended)
 
     def is_spent(self) -> bool:
         """Return whether the running slice must end."""

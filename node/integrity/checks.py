@@ -42,6 +42,7 @@ class CheckRequest:
         original: For a check of the node itself, its active database, which has the copy's blob files.
         segments: For a check of the node itself, its log.
         identity: For a check of the node itself, what its `node.json` must say. That file has no checksum.
+        count_requests: For a check of the node itself, the counter that paces the check. See `Pacer`.
     """
 
     directory: Path
@@ -51,6 +52,7 @@ class CheckRequest:
     original: Path | None = None
     segments: tuple[SegmentState, ...] = ()
     identity: NodeIdentity | None = None
+    count_requests: Callable[[], int] = int
 
 
 @dataclass(slots=True)

@@ -160,8 +160,9 @@ class Inspector:
             except (EngineError, OSError) as error:
                 return Damage(tables=describe_damage(error))
             original, segments = directory / installed.name, self._wal.list_segments()
+            count_requests = self._driver.databases.shared.time_budget.count_requests
             damage = await self._checker(
-                CheckRequest(copy, index, scratch, is_thorough, original, segments, self._identity)
+                CheckRequest(copy, index, scratch, is_thorough, original, segments, self._identity, count_requests)
             )
         return damage if self._wal.has_segment(damage.segment) else replace(damage, log="", segment=0)
 

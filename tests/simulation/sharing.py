@@ -84,7 +84,7 @@ class DirectoryNode(SimNode):
 
     def _new_service(self, node: NodeContext) -> LocalService:
         service = LocalService(self.driver, replace(node, share=DEFAULT_READ_SHARE), LocalReader(self.engine))
-        service._is_gil_contended = lambda: False
+        self.engine.state.time_budget.is_gil_contended = lambda: False
         slips = self.world.random(f"slips {self.incarnation}")
         commits = {
             call: partial(_handle_and_sometimes_fail, service._requests[call], slips)

@@ -1,7 +1,10 @@
 """Which finding a check reports for each kind of damage."""
 
+import asyncio
+import itertools
 import mmap
 import os
+import pickle
 import shutil
 from contextlib import closing
 from dataclasses import replace
@@ -17,11 +20,13 @@ from raftstorage.node.engine.store.errors import translate_error
 from raftstorage.node.engine.store.rocksdb import RocksStore
 from raftstorage.node.integrity.check_process import check_files
 from raftstorage.node.integrity.checks import CheckRequest, Damage, check_databases
+from raftstorage.node.integrity.shared_counter import share_counter
 from raftstorage.node.raft.types import Entry, EntryKind
 
 from tests.support.engine_commands import change, feed, in_fragments
 from tests.support.engines import MemoryEngine
 from tests.support.memory_store import MemoryStore
+from tests.support.polling import wait_for
 
 FILE = bytes(16)
 
@@ -155,3 +160,22 @@ def test_the_own_files_are_evicted_from_the_page_cache_in_whole_pages(database, 
     check_files(make_request(database, is_own=True))
     chunk, *small_files = (each.args[1:3] for each in advise.mock_calls if each.args[3] == os.POSIX_FADV_DONTNEED)
     assert chunk[0] == 0 and chunk[1] >= mmap.PAGESIZE and set(small_files) == {(0, 0)}
+
+
+@pytest.mark.parametrize("is_busy", [False, True])
+def test_a_check_of_the_node_pauses_only_while_the_node_is_busy(database, monkeypatch, is_busy):
+    pauses, count = [], itertools.count(step=1000 * is_busy).__next__
+    monkeypatch.setattr("raftstorage.node.integrity.check_process.SLICE_SECONDS", 0)
+    monkeypatch.setattr("time.sleep", pauses.append)
+    check_files(replace(make_request(database, is_own=True), count_requests=count))
+    assert any(each > 0.0002 for each in pauses) == is_busy
+
+
+def test_a_copy_of_a_shared_counter_follows_the_nodes_count():
+    async def follow():
+        with share_counter(itertools.count(7).__next__) as counter:
+            copy = pickle.loads(pickle.dumps(counter))
+            assert copy() == 7
+            await asyncio.to_thread(wait_for, lambda: copy() > 8, "two updates")
+
+    asyncio.run(follow())

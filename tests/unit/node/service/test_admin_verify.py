@@ -5,6 +5,7 @@ nodes.
 from __future__ import annotations
 
 import asyncio
+import itertools
 import time
 from collections.abc import Callable, Coroutine
 from functools import wraps
@@ -171,3 +172,14 @@ async def test_a_finding_in_a_replaced_database_does_not_mark_the_node(
     engine.state.shared.store = MemoryEngine().state.shared.store
     await running.aclose()
     assert not mark.called
+
+
+@pytest.mark.parametrize("clients", ["none", "busy", "threads that need the GIL"])
+@run
+async def test_a_verification_pauses_only_for_clients(engine, each_step, monkeypatch, clients):
+    budget, pauses, sleep = engine.state.time_budget, [], asyncio.sleep
+    budget.count_requests = itertools.count(step=100 if clients == "busy" else 0).__next__
+    budget.is_gil_contended = lambda: clients.startswith("threads")
+    monkeypatch.setattr(asyncio, "sleep", lambda seconds: pauses.append(seconds) or sleep(0))
+    assert (await reports(Verifier(), engine))[-1].digest
+    assert {bool(each) for each in pauses} == {clients != "none"}

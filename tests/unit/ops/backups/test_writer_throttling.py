@@ -13,7 +13,7 @@ from raftstorage.client import open as open_database
 from raftstorage.client.backup.archive import Archive
 from raftstorage.client.backup.locations import open_store
 from raftstorage.ops.backups import writer
-from raftstorage.ops.backups.writer import THROTTLE_FACTOR, back_up
+from raftstorage.ops.backups.writer import MAX_PAUSE_FACTOR, back_up
 from raftstorage.proto import storage_pb2 as pb
 
 from tests.unit.ops.backups.helpers import commit, one_by_one
@@ -21,12 +21,12 @@ from tests.unit.ops.backups.helpers import commit, one_by_one
 pytestmark = pytest.mark.integration
 
 #: The time that reading one page takes.
-SECONDS = 0.1
+SECONDS = 0.002
 
 
-@pytest.mark.parametrize("busy", [True, False])
+@pytest.mark.parametrize(("commits", "pause"), [(0, 0), (1, 0.004), (3, MAX_PAUSE_FACTOR * SECONDS)])
 def test_backup_pauses_after_each_page_while_others_commit(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, busy: bool
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, commits: int, pause: float
 ) -> None:
     now, pages, pauses = 0.0, 0, list[float]()
 
@@ -35,7 +35,7 @@ def test_backup_pauses_after_each_page_while_others_commit(
         for page in one_by_one(*args, **options):
             now += SECONDS
             pages += 1
-            if busy:
+            for _ in range(commits):
                 commit(db)
             yield page
 
@@ -47,4 +47,4 @@ def test_backup_pauses_after_each_page_while_others_commit(
             commit(db)
         back_up(Archive(open_store(f"{tmp_path}/backup")), db.storage.cluster)
     assert pages > 6
-    assert [rest for rest in pauses if rest] == pytest.approx([THROTTLE_FACTOR * SECONDS] * pages if busy else [])
+    assert [rest for rest in pauses if rest] == pytest.approx([pause] * pages if commits else [])
