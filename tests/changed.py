@@ -1,8 +1,10 @@
 """Print the test files for everything that differs from main: `python -m tests.changed`.
 
 `tests/run --changed` runs them. A change may be committed, staged, unstaged or untracked.
+`python -m tests.changed PATH...` prints the test files for the given files instead.
 
 - A file of the product, the chart or the manual selects the tests that tests/mutation/areas.py gives it.
+- A module also selects its own tests: those that are named after it, and import it or mirror its directory.
 - A test file selects itself, and a conftest.py selects its directory.
 - A helper of the tests, or a deleted module, selects the tests that import it, directly or through other helpers.
 - A data file of the tests selects the test files of the nearest directory that has any.
@@ -10,12 +12,13 @@
 
 from __future__ import annotations
 
+import argparse
 import functools
 import re
 import subprocess
 import sys
 from collections import defaultdict
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from pathlib import Path
 
 from tests.mutation.areas import PACKAGES, ROOT, find_group
@@ -90,6 +93,13 @@ def _find_neighbouring_tests(root: Path, file: str) -> set[Path]:
     return next(filter(None, (set((root / each).glob("test_*.py")) for each in directories)), set())
 
 
+def _find_own_tests(root: Path, file: str) -> set[Path]:
+    module = Path(file)
+    candidates = {root / name for name in _map_importers(root)[file]}
+    candidates.update((root / "tests/unit" / module.parent).glob("*.py"))
+    return {path for path in candidates if f"{path.stem}_".startswith(f"test_{module.stem}_")}
+
+
 def select_tests(root: Path, file: str) -> set[str]:
     """Return the test files for one changed file."""
     top, paths = Path(file).parts[0], set()
@@ -97,23 +107,36 @@ def select_tests(root: Path, file: str) -> set[str]:
         paths = _find_importing_tests(root, file)
     if top == "tests" and not paths and not Path(file).match("test_*.py"):
         paths = _find_neighbouring_tests(root, file)
+    if top in PACKAGES and file.endswith(".py"):
+        paths |= _find_own_tests(root, file)
     group = find_group(file)
     return {str(path.relative_to(root)) for path in paths}.union(group.test_files if group else [])
 
 
-def main(root: Path = ROOT) -> None:
+def _locate_file(root: Path, path: Path) -> str:
+    """Return a file's name relative to the checkout."""
+    if not (path.is_file() and path.resolve().is_relative_to(root.resolve())):
+        raise LookupError(f"{path} is not a file in {root}. Name a file of the checkout, such as node/wal/wal.py")
+    return str(path.resolve().relative_to(root.resolve()))
+
+
+def main(root: Path = ROOT, paths: Sequence[Path] = ()) -> None:
     try:
-        selections = {file: select_tests(root, file) for file in list_changed_files(root)}
+        files = [_locate_file(root, path) for path in paths] or list_changed_files(root)
+        selections = {file: select_tests(root, file) for file in files}
     except LookupError as error:
         sys.exit(f"cannot select the tests: {error}")
     for file, tests in selections.items():
         count = f"{len(tests)} test file{'s' * (len(tests) > 1)}"
         print(f"{file}: {count if tests else 'no nearest tests, so only a full run checks it'}", file=sys.stderr)
-    if selections:
-        print(*sorted({MAP_TEST}.union(*selections.values())), sep="\n")
-    else:
+    if not selections:
         print("nothing differs from main", file=sys.stderr)
+        return
+    for test in sorted(set().union(*selections.values(), [] if paths else [MAP_TEST])):
+        print(test)
 
 
 if __name__ == "__main__":
-    main()
+    parser = argparse.ArgumentParser("python -m tests.changed", description="Print the nearest tests of files.")
+    parser.add_argument("paths", nargs="*", type=Path, metavar="PATH", help="default: all that differ from main")
+    main(paths=parser.parse_args().paths)

@@ -23,6 +23,10 @@ FILES = {
     "tests/tool/__main__.py": "",
     "tests/unit/a/test_disk.py": "from tests.support.disk import Disk",
     "tests/unit/a/test_old.py": "from raftstorage.node.unmapped import old",
+    "tests/unit/node/test_lock.py": "from raftstorage.node.unmapped import lock",
+    "tests/unit/node/test_lock_names.py": "",
+    "tests/unit/node/unmapped/test_lock_expiry.py": "",
+    "tests/unit/node/unmapped/test_locksmith.py": "from raftstorage.node.unmapped.lock import Lock",
     "tests/unit/b/conftest.py": "import tests.support.bucket",
     "tests/unit/b/scripts/first.txt": "",
     "tests/unit/b/test_tool.py": 'run("-m", "tests.tool")',
@@ -48,8 +52,8 @@ class Clone:
         self.git("add", ".")
         self.git("commit", "-m", "change")
 
-    def select(self) -> set[str]:
-        changed.main(self.root)
+    def select(self, *paths: str) -> set[str]:
+        changed.main(self.root, [Path(path) for path in paths])
         output, self.notes = self._capsys.readouterr()
         return set(output.splitlines())
 
@@ -100,6 +104,7 @@ def test_a_module_selects_its_tests_in_every_state(clone: Clone, state: str) -> 
         ("tests/unit/b/scripts/first.txt", ["b/test_tool"]),
         ("tests/conftest.py", []),
         ("node/unmapped/new.py", []),
+        ("node/unmapped/lock.py", ["node/test_lock", "node/unmapped/test_lock_expiry"]),
         ("LICENSE", []),
     ],
 )
@@ -133,6 +138,7 @@ def test_files_other_than_modules_have_tests(clone: Clone, file: str, test: str)
 @pytest.mark.parametrize(
     ("file", "test"),
     [
+        ("node/engine/time_budget.py", "node/engine/test_time_budget"),
         ("ops/tier/offloader.py", "ops/test_power_cuts"),
         ("client/storage/commit/restore.py", "client/routing/test_retry_overload"),
         ("client/storage/commit/tpc.py", "client/storage/test_reservations"),
@@ -140,7 +146,7 @@ def test_files_other_than_modules_have_tests(clone: Clone, file: str, test: str)
         ("ops/commands/restore.py", "ops/safety/test_table"),
     ],
 )
-def test_a_module_also_selects_its_tests_in_other_directories(file: str, test: str) -> None:
+def test_a_module_selects_its_own_tests_and_those_in_other_directories(file: str, test: str) -> None:
     assert f"tests/unit/{test}.py" in changed.select_tests(changed.ROOT, file)
 
 
@@ -163,3 +169,18 @@ def test_a_clone_without_main_is_told_how_to_get_it(clone: Clone) -> None:
     clone.git("branch", "-D", "main")
     with pytest.raises(SystemExit, match="git fetch origin main:main"):
         clone.select()
+
+
+def test_a_path_selects_its_own_tests_whatever_has_changed(clone: Clone, monkeypatch: pytest.MonkeyPatch) -> None:
+    clone.edit("node/wal/wal.py")
+    monkeypatch.chdir(clone.root / "tests")
+    assert clone.select("support/clock.py") == {"tests/unit/a/test_disk.py"}
+    assert LOG_TEST in clone.select(str(clone.root / "node/wal/wal.py"))
+
+
+@pytest.mark.parametrize(
+    "path", ["node/wal/gone.py", "node/wal", __file__], ids=["missing", "directory", "outside"]
+)
+def test_a_path_must_be_a_file_of_the_checkout(clone: Clone, path: str) -> None:
+    with pytest.raises(SystemExit, match="is not a file in"):
+        clone.select(str(clone.root / path))
