@@ -12,20 +12,26 @@ from tests.support import durations
 
 ROOT = Path(__file__).parents[2]
 CONFTEST = """
-import time
+import time, _pytest.timing
 def pytest_addoption(parser):
     for name in ("--quick", "--thorough"):
         parser.addoption(name, action="store_true")
 time.process_time = lambda: time.mock_seconds
-time.mock_seconds = 0.0
+_pytest.timing.perf_counter = lambda: time.mock_seconds + time.mock_waits
+time.mock_seconds = time.mock_waits = 0.0
 """
 TESTS = """
 import time, pytest
 def test_cheap(): time.mock_seconds += 1
 @pytest.mark.parametrize("case", ["a", "b c"])
 def test_slow(case): time.mock_seconds += 10
+@pytest.fixture
+def cluster():
+    time.mock_waits += 200
+    yield
+    time.mock_waits += 30
 @pytest.mark.integration
-def test_nodes(): time.mock_seconds += 1000
+def test_nodes(cluster): time.mock_seconds += 1000
 @pytest.mark.integration
 @pytest.mark.quick
 def test_failover(): pass
@@ -57,7 +63,12 @@ def test_a_quick_run_leaves_out_only_what_is_slow_large_or_starts_nodes(tmp_path
     (tmp_path / "conftest.py").write_text(CONFTEST)
     (tmp_path / "test_a.py").write_text(TESTS)
     run_pytest(tmp_path, "-p", "tests.support.durations")
-    assert (tmp_path / durations.RECORD).read_text().splitlines()[2:] == [" 20.0   2 test_a.py::test_slow"]
+    assert (tmp_path / durations.RECORD).read_text().splitlines()[2:] == [
+        "  1.0   1 -    test_a.py::test_cheap",
+        "  0.0   1 -    test_a.py::test_failover",
+        "1230.0   1 -    test_a.py::test_nodes",
+        " 20.0   2 slow test_a.py::test_slow",
+    ]
 
     (tmp_path / "test_a.py").write_text(TESTS + "def test_new(): time.mock_seconds += 1000" + IMPORTING_TESTS)
     (tmp_path / "test_b.py").write_text("import gevent")  # an error in the collection would stop the run
@@ -76,5 +87,6 @@ def test_a_quick_run_leaves_out_only_what_is_slow_large_or_starts_nodes(tmp_path
 def test_the_record_names_the_same_functions_on_any_machine(tmp_path: Path, speed: float) -> None:
     (tmp_path / "tests").mkdir()
     seconds = {"slow": 60, "slower[a]": 70, "slower[b]": 80, "fast": 5} | {f"table[{n}]": 1 for n in range(75)}
-    durations.write_record(tmp_path, {test: each / speed for test, each in seconds.items()})
+    scaled = {test: each / speed for test, each in seconds.items()}
+    durations.write_record(tmp_path, scaled, scaled)
     assert durations.read_slow_functions(tmp_path) == {"slow", "slower"}

@@ -1,14 +1,18 @@
-"""The record of the slow tests, which a quick run leaves out, and the pytest plugin that writes it.
+"""The record of every test's time, and the pytest plugin that writes it.
 
-The record lists the test functions without the mark `integration` whose cases are the slowest, until they make up
-SLOW_SHARE of the time of all such tests. A share, unlike a limit in seconds, selects the same tests on a fast
-and on a slow machine. The times are CPU times, which depend little on the machine's load.
+The record has a line for each test function. Its time is the elapsed time of all its cases with their fixtures, so
+it includes waits and the work of node processes. A shared fixture counts for the tests that set it up and end it.
+
+The record also marks the *slow* functions, which a quick run leaves out. These are the functions without the mark
+`integration` whose cases are the slowest, until they make up SLOW_SHARE of the time of all such tests. A share,
+unlike a limit in seconds, selects the same tests on a fast and on a slow machine. This choice uses CPU times,
+which depend little on the machine's load.
 """
 
 from __future__ import annotations
 
 import time
-from collections import Counter, defaultdict
+from collections import defaultdict
 from collections.abc import Mapping
 from pathlib import Path
 
@@ -16,9 +20,10 @@ import pytest
 
 RECORD = Path("tests", "durations.txt")
 SLOW_SHARE = 0.7
-_HEADER = """\
-# The slow tests, which `tests/run --quick` leaves out. `tests/run --record-durations` writes this file.
-# CPU seconds of all cases, number of cases, test function
+_SLOW = "slow"
+_HEADER = f"""\
+# The time of every test. `tests/run --record-durations` writes this file.
+# Elapsed seconds of all cases, number of cases, "{_SLOW}" if that keeps it out of a quick run, test function
 """
 
 
@@ -28,32 +33,51 @@ def get_function(test_id: str) -> str:
 
 
 def read_slow_functions(root: Path) -> set[str]:
-    lines = (root / RECORD).read_text().splitlines()
-    return {line.split()[-1] for line in lines if line and not line.startswith("#")}
+    rows = (line.split() for line in (root / RECORD).read_text().splitlines() if line and not line.startswith("#"))
+    return {function for _, _, mark, function in rows if mark == _SLOW}
 
 
-def write_record(root: Path, seconds_by_test: Mapping[str, float]) -> None:
-    """Write the slowest functions, sorted by name so that a new record differs little from the previous one."""
+def _group_by_function(seconds_by_test: Mapping[str, float]) -> dict[str, list[float]]:
     cases = defaultdict(list)
     for test_id, seconds in seconds_by_test.items():
         cases[get_function(test_id)].append(seconds)
-    remaining, lines = SLOW_SHARE * sum(seconds_by_test.values()), {}
+    return cases
+
+
+def _choose_slow_functions(cpu_seconds: Mapping[str, float]) -> set[str]:
+    cases = _group_by_function(cpu_seconds)
+    remaining, slow = SLOW_SHARE * sum(cpu_seconds.values()), set()
     for function in sorted(cases, key=lambda each: sum(cases[each]) / len(cases[each]), reverse=True):
         if remaining <= 0:
             break
         remaining -= sum(cases[function])
-        lines[function] = f"{sum(cases[function]):5.1f} {len(cases[function]):3} {function}\n"
-    (root / RECORD).write_text(_HEADER + "".join(lines[function] for function in sorted(lines)))
+        slow.add(function)
+    return slow
+
+
+def write_record(root: Path, elapsed_seconds: Mapping[str, float], cpu_seconds: Mapping[str, float]) -> None:
+    """Write all functions, sorted by name so that a new record differs little from the previous one.
+
+    Both mappings have test ids as keys. `cpu_seconds` has only the tests without the mark `integration`.
+    """
+    slow = _choose_slow_functions(cpu_seconds)
+    lines = (
+        f"{sum(cases):5.1f} {len(cases):3} {_SLOW if function in slow else '-':4} {function}\n"
+        for function, cases in sorted(_group_by_function(elapsed_seconds).items())
+    )
+    (root / RECORD).write_text(_HEADER + "".join(lines))
 
 
 class Recorder:
     """Measures the tests in each worker, and writes the record in the main process.
 
-    Only the call of a test counts. A shared fixture costs the same without the test that happens to set it up.
+    Only the call of a test counts as its CPU time. A shared fixture costs the same without the test that happens
+    to set it up.
     """
 
     def __init__(self) -> None:
-        self._seconds: Counter[str] = Counter()
+        self._elapsed_seconds: defaultdict[str, float] = defaultdict(float)
+        self._cpu_seconds: dict[str, float] = {}
 
     @pytest.hookimpl(wrapper=True)
     def pytest_runtest_call(self, item: pytest.Item):
@@ -65,13 +89,14 @@ class Recorder:
                 item.user_properties.append(("cpu_seconds", time.process_time() - started))
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
+        self._elapsed_seconds[report.nodeid] += report.duration
         if (seconds := dict(report.user_properties).get("cpu_seconds")) is not None:
-            self._seconds[report.nodeid] = seconds
+            self._cpu_seconds[report.nodeid] = seconds
 
     def pytest_sessionfinish(self, session: pytest.Session, exitstatus: int) -> None:
         has_run_all = exitstatus in (pytest.ExitCode.OK, pytest.ExitCode.TESTS_FAILED) and not session.shouldfail
         if has_run_all and not hasattr(session.config, "workerinput"):
-            write_record(session.config.rootpath, self._seconds)
+            write_record(session.config.rootpath, self._elapsed_seconds, self._cpu_seconds)
 
 
 def pytest_configure(config: pytest.Config) -> None:
