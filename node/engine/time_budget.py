@@ -8,6 +8,8 @@ Each kind of work has a `Lane`, which starts no further slice in an iteration on
 length of an iteration thus does not depend on how much work waits, and no kind of work can starve another.
 
 Time must never decide what a log entry does. Nothing that `Databases.stage` calls may use this module.
+
+With warm caches, the slices cost about a tenth of the rate of small commits and backups (`tests.bench.cold_disk`).
 """
 
 from __future__ import annotations

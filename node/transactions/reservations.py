@@ -9,6 +9,9 @@ them are turned back. It is *granted* once the votes that had already locked tho
 
 A first retry lets other votes change its *mergeable* objects. Later reservations of these objects still wait for
 it, because its vote has a lower ticket and would override them.
+
+If eight processes change one object, reservations make the longest transaction about twenty times shorter, and
+the median about six times longer (`tests.bench.retries`).
 """
 
 from __future__ import annotations

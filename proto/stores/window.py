@@ -1,4 +1,8 @@
-"""A window of concurrent requests, which hides the latency of a distant store from a sequential job."""
+"""A window of concurrent requests, which hides the latency of a distant store from a sequential job.
+
+With 30 ms added to each request, a job on small blobs takes less than twice as long as without the delay
+(`tests.bench.distant_store`).
+"""
 
 from __future__ import annotations
 

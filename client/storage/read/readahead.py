@@ -13,6 +13,9 @@ also starts a *refresh*: a batch of the cached records that have been invalidate
 
 In a long scan of a node on the same host, most records go into a scan buffer instead of the cache, because caching
 a record costs as much as fetching it again. Records that are scanned a second time are cached.
+
+Read-ahead makes a scan of a BTree about five times as fast, and loads in random order about a fifth slower
+(`tests.bench.walks`).
 """
 
 from __future__ import annotations
