@@ -128,7 +128,7 @@ class RequestRefused(ClusterError):
 class LeaseExpired(ClusterError, TransientError):  # type: ignore[misc]
     """The lease expired between the two phases of a commit. The transaction was aborted; retry it.
 
-    Only leaders of version 0.1.0 cause this error. Current leaders accept the complete transaction again, or
+    Only leaders of the oldest release cause this error. Current leaders accept the complete transaction again, or
     reject it with a ConflictError.
     """
 
