@@ -1,8 +1,8 @@
 """Takes the screenshot of the console: a cluster under load whose leader was killed and restarted.
 
-    python -m tests.bench.console [--seconds 90] [--dark] [docs/figures/console.png]
+    python -m tests.bench.console [--seconds 42] [--dark] [docs/figures/console.png]
 
-Requires Debian's chromium.
+Requires Debian's chromium. With the cluster's start, the default run nearly fills a chart of one minute.
 """
 
 from __future__ import annotations
@@ -24,9 +24,11 @@ WRITERS, READERS = 3, 2
 #: The fraction of the run after which the leader is killed.
 DEATH = 0.6
 WIDTH = 1000
+#: The picture ends this many pixels below the table of nodes.
+MARGIN = 16
 
 
-def main(file: Annotated[Path, typer.Argument()] = FIGURE, seconds: float = 90.0, dark: bool = False) -> None:
+def main(file: Annotated[Path, typer.Argument()] = FIGURE, seconds: float = 42.0, dark: bool = False) -> None:
     with contextlib.ExitStack() as stack:
         cluster = stack.enter_context(LocalCluster())
         prepare_database(cluster.addresses, WRITERS, PROGRESS_TIMEOUT_SECONDS)
@@ -45,7 +47,9 @@ def main(file: Annotated[Path, typer.Argument()] = FIGURE, seconds: float = 90.0
         browser.set_viewport(WIDTH, 100, dark=dark)
         browser.open(f"http://{cluster.metrics_address(leader)}/")
         time.sleep(seconds * (1 - DEATH))
-        browser.save_screenshot(file)
+        bottom = browser.run("document.getElementById('nodes').getBoundingClientRect().bottom")
+        browser.set_viewport(WIDTH, round(bottom) + MARGIN, dark=dark)
+        browser.save_screenshot(file, whole_page=False)
         print(f"{file}: {file.stat().st_size:,} bytes")
         for workload in workloads:
             workload.stop()

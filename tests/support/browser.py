@@ -133,7 +133,7 @@ class Browser:
         scheme = {"name": "prefers-color-scheme", "value": "dark" if dark else "light"}
         self.call("Emulation.setEmulatedMedia", features=[scheme])
 
-    def save_screenshot(self, file: Path) -> None:
-        """Write a screenshot of the whole page as a PNG file."""
-        found = self.call("Page.captureScreenshot", format="png", captureBeyondViewport=True)
+    def save_screenshot(self, file: Path, *, whole_page: bool = True) -> None:
+        """Write a screenshot of the whole page, or only of the window, as a PNG file."""
+        found = self.call("Page.captureScreenshot", format="png", captureBeyondViewport=whole_page)
         file.write_bytes(base64.b64decode(found["data"]))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import subprocess
 import sys
 from collections.abc import Sequence
@@ -21,6 +22,7 @@ from raftstorage.ops.local import ProcessHandle
 from rich.console import Console
 
 from tests.support.commands import ForkedProcess, run_command
+from tests.support.manual import read_blocks
 from tests.support.polling import wait_for
 
 
@@ -120,7 +122,12 @@ def test_a_drill_on_too_few_nodes_is_refused() -> None:
     assert "Traceback" not in done.stderr
 
 
-def test_demo_succeeds_and_cleans_up(tmp_path: Path) -> None:
+def mask_demo_output(output: str) -> str:
+    """Mask what differs between runs: ports, the nodes' and processes' ids, the pause, and the tid."""
+    return re.sub(r"(:|node |process )\d+|[\d.]+(?= s )|\b[0-9a-f]{16}\b", r"\1N", output.strip())
+
+
+def test_demo_prints_what_the_readme_shows_and_cleans_up(tmp_path: Path) -> None:
     done = subprocess.run(
         [sys.executable, "-m", "raftstorage.ops.cli", "demo"],
         capture_output=True,
@@ -130,5 +137,6 @@ def test_demo_succeeds_and_cleans_up(tmp_path: Path) -> None:
     )
     print(done.stdout)
     assert done.returncode == 0, done.stderr
-    assert "Nothing was lost." in done.stdout
+    (shown,) = read_blocks("../README.md", language="text")
+    assert mask_demo_output(done.stdout) == mask_demo_output(shown)
     assert list(tmp_path.iterdir()) == []
