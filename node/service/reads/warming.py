@@ -18,7 +18,7 @@ from raftstorage.node.engine.types import EngineError, ScanPosition
 MAX_COLD_SLICE_RECORDS = 50
 #: This many groups of records are requested ahead of the real read, which waits for all but the last group. The
 #: disk thus works while the event loop does.
-WINDOW_GROUPS, GROUP_RECORDS = 3, 250
+WINDOW_GROUPS, GROUP_RECORDS = 3, 256
 
 
 class RecordWarmer:
