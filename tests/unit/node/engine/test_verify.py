@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import hashlib
+import itertools
+import random
 import shutil
 import tempfile
 import zlib
@@ -19,12 +21,13 @@ from raftstorage.node.engine.types import EngineError, OperationInterrupted, Pac
 from raftstorage.node.engine.verify import BYTES_PER_STEP, ITEMS_PER_STEP, MAX_REPORTED_PROBLEMS, DatabaseScan
 from raftstorage.proto import storage_pb2 as pb
 
-from tests.support.engine_commands import change, feed, in_fragments, p64
+from tests.support.engine_commands import change, entry, feed, in_fragments, p64
 from tests.support.engines import MemoryEngine, RocksEngine, StoreEngine
 from tests.support.fuzzing import explore
 from tests.support.memory_store import MemoryStore
 from tests.unit.node.engine.blob_commands import DATA, upload, with_blob
 from tests.unit.node.engine.machine import EngineMachine
+from tests.unit.node.engine.random_commands import generate_commands
 from tests.unit.node.pack.harness import record
 
 
@@ -318,3 +321,21 @@ def test_a_failed_read_is_raised_unless_the_node_can_record_it() -> None:
     engine.state.shared.on_failed_read = mark = Mock()
     engine.report_failed_read(error)
     mark.assert_called_once_with(error)
+
+
+def test_the_fast_path_has_the_digest_of_the_general_path(request) -> None:
+    """A check of references takes the general path for every record."""
+    rng, engine = random.Random(request.config.getoption("--seed")), MemoryEngine()
+    for index, command in enumerate(itertools.islice(generate_commands(rng, engine), 100), 1):
+        engine.databases.apply([entry(index, command.SerializeToString())])
+        if index % 10 == 0:
+            fast, general = (engine.start_verification(engine.last_tid, each) for each in (False, True))
+            for scan in (fast, general):
+                scan._verify_references = lambda *_: ()  # the records are no pickles
+                finish(scan)
+            assert (fast.digest, fast.records, fast.bytes_read) == (
+                general.digest,
+                general.records,
+                general.bytes_read,
+            )
+    assert fast.digest and fast.records
