@@ -6,6 +6,7 @@ The slow disk is a mock: it advances the node's clock for each record that the e
 from __future__ import annotations
 
 import asyncio
+import random
 import threading
 from contextlib import closing
 from types import SimpleNamespace
@@ -91,9 +92,10 @@ async def read_page(node, request):
     return await response
 
 
-async def copy(node, *, in_pieces=True):
+async def copy(node, *, in_pieces=True, with_ids=False, max_bytes=4 << 20):
     """Return all transactions, and the time that each page took on the mock disk."""
-    request, found, durations = pb.ReadTransactions(in_pieces=in_pieces, max_bytes=4 << 20), [], []
+    request = pb.ReadTransactions(in_pieces=in_pieces, with_ids=with_ids, max_bytes=max_bytes)
+    found, durations = [], []
     while True:
         begun, page = node.disk.now, (await read_page(node, request)).transactions
         durations.append(node.disk.now - begun)
@@ -127,6 +129,24 @@ async def test_a_page_ends_after_a_second_even_if_no_thread_helps(node, monkeypa
     assert found == node.expected
     assert len(durations) >= 3
     assert sorted(durations)[-1 if in_pieces else -2] < 1.1
+
+
+@run
+async def test_the_reads_of_transaction_ids_count_towards_a_pages_second(node, monkeypatch):
+    """Ids are random, so each takes a read of its own. No thread warms them."""
+    get = RocksStore.get
+
+    def read(store, family, key):
+        node.disk.now += 30 * READ_SECONDS * family.endswith("ids")
+        return get(store, family, key)
+
+    monkeypatch.setattr(RocksStore, "get", read)
+    monkeypatch.setattr("raftstorage.node.engine.reads.reader.MAX_PAGE_ITEMS", 50)  # a warm slice ends, too
+    found, durations = await copy(node, with_ids=True)
+    assert [node.engine.reader.transaction_tid(each.transaction_id) for each in found] == [
+        each.tid for each in node.expected
+    ]
+    assert max(durations) < 2
 
 
 @run
@@ -188,6 +208,52 @@ async def test_a_read_ends_and_no_thread_outlives_its_store(node, tmp_path, monk
     assert (await response).transactions.transactions[:2] == node.expected[:2]
     assert not any(each.is_alive() for each in threads)
     assert old.warm("records", [bytes(16)]) == []
+
+
+@run
+async def test_cold_pages_match_a_model_of_commits_and_packs(request, tmp_path, monkeypatch):
+    """The oracle is a plain list of what was committed. A pack keeps the last revision of each object."""
+    rng, disk = random.Random(request.config.getoption("--seed")), MockDisk(monkeypatch)
+    model: list[tuple[bytes, bytes, bytes, bytes]] = []  # tid, transaction id, oid, data
+    with closing(enable_databases(Databases(RocksStore(tmp_path / "db")))) as databases:
+        writer, engine = EngineWriter(databases), databases.engines[0]
+        node, oids = SimpleNamespace(disk=disk, reads=ReadScheduler(engine, pytest.fail)), writer.allocate(300)
+        databases.shared.time_budget.clock = lambda: disk.now
+        for _ in range(8):
+            for _ in range(rng.randint(1, 12)):
+                tid, transaction_id = next_tid(engine.last_tid), writer.new_id()
+                serials = {oid: serial for serial, _, oid, _ in model}
+                records = [
+                    pb.NewRecord(oid=oid, base_serial=serials.get(oid), data=rng.randbytes(rng.randint(1, 60)))
+                    for oid in map(p64, rng.sample(oids, rng.choice([1, 2, 9, 150])))
+                ]
+                size = rng.choice([40, 200])
+                *parts, rest = (
+                    pb.Transaction(records=records[at : at + size]).SerializeToString()
+                    for at in range(0, len(records), size)
+                )
+                for number, part in enumerate(parts):
+                    fields = {"transaction_id": transaction_id, "tid": tid, "transaction": part}
+                    writer.apply(fragment=pb.FragmentCommand(number=number, **fields))
+                fields = {"transaction_id": transaction_id, "tid": tid, "transaction": rest}
+                writer.apply(commit=pb.CommitCommand(fragments=len(parts), **fields))
+                model += [(tid, transaction_id, each.oid, each.data) for each in records]
+            if rng.random() < 0.4:
+                writer.begin_pack()
+                engine.packs.pack_step(rng.choice([1, 100, 10_000]))
+                model = list({each[2]: each for each in model}.values())
+            disk.warmed.clear()
+            monkeypatch.setattr(handlers, "MAX_PAGE_SECONDS", rng.choice([0, 0.02, 1]))
+            monkeypatch.setattr(warming, "GROUP_RECORDS", rng.choice([3, 50, 256]))
+            options = {"in_pieces": rng.random() < 0.7, "max_bytes": rng.choice([500, 1 << 20])}
+            found, _ = await copy(node, with_ids=True, **options)
+            assert [each.tid for each in found] == sorted({each[0] for each in model})
+            assert sorted(
+                (each.tid, each.transaction_id, record.oid, record.data)
+                for each in found
+                for record in each.records
+            ) == sorted(model)
+    assert disk.is_warming.is_set()
 
 
 @pytest.mark.integration

@@ -247,10 +247,13 @@ def test_unnumbered_pack_event_applies_only_at_its_position() -> None:
 
 
 def test_transaction_ids_of_recent_transactions() -> None:
+    def read_ids(first, last):
+        finish(engine.reader.read_transaction_ids(p64(first), p64(last), ids := {}))
+        return ids
+
     engine = StoreEngine(MemoryStore(), retention=8)
-    assert finish(engine.reader.transaction_ids(p64(0), p64(99))) == {}
+    assert read_ids(0, 99) == {}
     for tid in range(10, 70, 10):
         feed(engine, *in_fragments(p64(tid) * 2, tid, change(tid)), b"")
     for first, last, found in ((0, 99, (30, 40, 50, 60)), (40, 50, (40, 50)), (41, 49, ()), (61, 99, ())):
-        ids = finish(engine.reader.transaction_ids(p64(first), p64(last)))
-        assert ids == {p64(tid): p64(tid) * 2 for tid in found}
+        assert read_ids(first, last) == {p64(tid): p64(tid) * 2 for tid in found}
