@@ -86,6 +86,15 @@ class JointCommits:
             if not arrived:
                 del self._waiting[_key(txn)]
 
+    def extend_timeouts(self, seconds: float) -> None:
+        """Let all participants wait longer, because the leader has delayed parts that may be a missing one's.
+
+        Two large participants would otherwise take turns to time out while the other is being sent again.
+        """
+        for arrived in self._waiting.values():
+            for txn in arrived.values():
+                txn.deadline += seconds
+
     def _commit(self, participants: dict[Participant, PendingTransaction], now: float) -> None:
         error = _lock_all(participants)
         try:

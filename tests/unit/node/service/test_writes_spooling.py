@@ -141,6 +141,30 @@ async def test_a_pause_counts_against_no_deadline_of_its_session(tmp_path, disk,
         assert [each.HasField("committed") for each in outcomes] == [late_seconds < 0] * 2
 
 
+@pytest.mark.parametrize("late_seconds", [-LEASE_SECONDS / 2, 1])
+@run
+async def test_a_participant_of_a_joint_commit_waits_for_the_syncs_of_other_sessions(tmp_path, disk, late_seconds):
+    """Each participant has a session of its own, and the leader cannot know whose parts it is syncing."""
+    async with start_leader(tmp_path) as env:
+        client, other = await connect(env), await connect(env)
+        body = pb.Transaction(records=[pb.NewRecord(oid=oid(50), data=b"x")]).SerializeToString()
+        await other.send(
+            commit=pb.Commit(transaction_id=B, transaction=body, joint=pb.Joint(id=C, participants=2))
+        )
+        await other.ask(ping=pb.Ping())
+        await send_large(client, A)
+        await wait_for_notice(client)
+        with stopped_clock() as clock:
+            clock.return_value += LEASE_SECONDS / 2 + 1
+            disk.release()
+            await client.ask(ping=pb.Ping())
+            env.service.tick(clock.return_value + LEASE_SECONDS + late_seconds)
+        # A participant that is still waiting makes a second one in its database invalid.
+        second = await other.send(commit=pb.Commit(transaction_id=b"D" * 16, joint=pb.Joint(id=C, participants=2)))
+        await other.ask(ping=pb.Ping())
+        assert any(each.id == second for each in other.seen) == (late_seconds < 0)
+
+
 @pytest.mark.parametrize("number", [errno.ENOSPC, errno.EDQUOT])
 @run
 async def test_a_full_disk_fails_only_the_transaction(tmp_path, disk, number):
