@@ -14,7 +14,7 @@ from collections.abc import Collection, Set
 from pathlib import Path
 from typing import NamedTuple, Protocol
 
-from raftstorage.proto.util.files import sync, sync_directory
+from raftstorage.proto.util.files import sync, sync_as_it_grows, sync_directory
 
 log = logging.getLogger(__name__)
 
@@ -180,4 +180,5 @@ class LinkedBlobFiles:
         with self.path(name).open("rb") as source, (directory / (name + SUFFIX)).open("xb") as target:
             while size > 0 and (piece := source.read(min(size, _COPY_BUFFER_BYTES))):
                 target.write(piece)
+                sync_as_it_grows(target.fileno(), target.tell(), len(piece))
                 size -= len(piece)

@@ -1,5 +1,6 @@
 """Tests of blob files that are hard-linked into the database directory."""
 
+import os
 from contextlib import closing
 from unittest import mock
 
@@ -99,6 +100,18 @@ def test_a_checkpoint_links_finished_files_and_copies_a_prefix_of_the_active_seg
     assert files.link_into(target, "active")
     files.copy_into(target, "active", 9)
     assert {path.stem: path.read_bytes() for path in target.iterdir()} == {"finished": DATA, "active": DATA[:9]}
+
+
+def test_a_checkpoint_syncs_its_copy_of_the_active_segment_as_it_grows(tmp_path, monkeypatch):
+    synced_mib = []
+    monkeypatch.setattr(
+        "raftstorage.proto.util.files.sync",
+        lambda descriptor: synced_mib.append(os.fstat(descriptor).st_size >> 20),
+    )
+    (target := tmp_path / "checkpoint").mkdir()
+    (tmp_path / "active.kept").write_bytes(bytes(9 << 20))
+    blob_files.LinkedBlobFiles(tmp_path).copy_into(target, "active", 9 << 20)
+    assert synced_mib == [4, 8]
 
 
 def test_any_range_of_an_uploaded_file_can_be_read(engine):
