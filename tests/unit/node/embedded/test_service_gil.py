@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import threading
 
+import pytest
+from raftstorage.client import open as open_database
+from raftstorage.node.embedded import service
 from raftstorage.node.embedded.service import is_gil_contended
 
 
@@ -22,3 +25,17 @@ def test_a_cpu_bound_thread_is_detected() -> None:
     finally:
         done.set()
         thread.join()
+
+
+@pytest.mark.integration
+def test_a_pack_asks_whether_the_application_needs_the_gil(tmp_path, monkeypatch) -> None:
+    asked = threading.Event()
+    monkeypatch.setattr(service, "is_gil_contended", asked.set)
+    monkeypatch.setattr("raftstorage.proto.util.pacing.PAUSE_SECONDS_PER_REQUEST", 0)
+    monkeypatch.setattr("raftstorage.node.pack.scheduler.SLICE_SECONDS", 0)
+    with open_database(f"embedded:{tmp_path}/data") as db:
+        for number in range(3):
+            with db.transaction() as connection:
+                connection.root["number"] = number
+        db.pack()
+    assert asked.is_set()

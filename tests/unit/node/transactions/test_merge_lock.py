@@ -298,3 +298,11 @@ def test_no_transaction_needs_more_than_three_votes_in_any_order(leader, seed):
             clients.remove(client)
     assert (len(votes), max(votes)) == (40, 3)
     assert leader.coordinator.is_idle
+
+
+@pytest.mark.parametrize(("paused", "rival"), [(A, "waiting"), (C, "accepted")], ids=["owner", "other"])
+def test_a_pause_of_its_owners_stream_extends_a_merge_lock(leader, paused, rival):
+    assert state(leader.ask(A, change(1))) == "conflicts"
+    leader.coordinator.extend_leases(paused, 2 * LEASE)
+    leader.coordinator.tick(NOW + LEASE)
+    assert state(leader.vote(B, leader.current(1), NOW + LEASE)) == rival

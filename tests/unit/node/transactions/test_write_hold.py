@@ -105,3 +105,10 @@ def test_a_hold_outlasts_its_lease_while_the_restore_is_in_the_log(node):
     assert node.vote(B, change(3), NOW + HOLD_LEASE_SECONDS)[0].failure.reason == pb.BUSY
     node.apply()
     assert node.vote(B, change(3), NOW + HOLD_LEASE_SECONDS)[0].HasField("vote")
+
+
+@pytest.mark.parametrize("paused", [OPERATOR, "another session"])
+def test_a_pause_of_its_owners_stream_extends_a_hold(node, paused):
+    node.coordinator.hold_writers(OPERATOR, NOW)
+    node.coordinator.extend_leases(paused, 1)
+    assert node.vote(A, change(3), NOW + HOLD_LEASE_SECONDS)[0].HasField("failure") == (paused is OPERATOR)
