@@ -45,7 +45,7 @@ def render() -> list[str]:
     )
     node.watch_installation(Installation)
     missing = Path(__file__).with_name("no-certificate")
-    node.watch_certificate(TlsFiles(missing, missing, missing))
+    node.watch_certificate(TlsFiles(missing, missing, missing), bool)
     node.registry.register(ClientCertificateCollector(lambda: [ClientCertificate("example", 0, 0)]))
     node.info.info(dict.fromkeys(("node_id", "cluster_id", "version"), ""))
     client_registry = CollectorRegistry()

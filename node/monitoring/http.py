@@ -22,7 +22,7 @@ from wsgiref.simple_server import WSGIRequestHandler, WSGIServer, make_server
 
 from prometheus_client import CollectorRegistry, make_wsgi_app
 from raftstorage.node.diagnostics.theme import THEME_CSS
-from raftstorage.proto.transport.tls import ContextReloader, TlsFiles
+from raftstorage.proto.transport.tls import Access, ContextReloader, TlsFiles
 
 if TYPE_CHECKING:
     from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
@@ -171,7 +171,7 @@ def start_http_server(
     registry: CollectorRegistry,
     host: str,
     port: int,
-    tls: TlsFiles | None = None,
+    tls: Access | None = None,
     console: Callable[[], bytes] | None = None,
 ) -> WSGIServer:
     """Start an HTTP server for `registry`. The caller must shut it down and close it.
@@ -179,6 +179,9 @@ def start_http_server(
     `console` returns the JSON that the console displays, and is called in the server's threads. If it is None, the
     console is disabled. Raises OSError if the address cannot be bound.
     """
+    context = None if tls is None else tls.create_reloader(_create_ssl_context)
+    if context is not None:
+        context()  # so that there is an old certificate to keep, even before the first scrape
     app = make_wsgi_app(registry)
     if console is not None:
         app = _with_console(app, console)
@@ -187,6 +190,6 @@ def start_http_server(
     else:
         family = socket.getaddrinfo(host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)[0][0]
         server = make_server(host, port, app, _IPv6Server if family == socket.AF_INET6 else _Server, _QuietHandler)
-    server.tls = None if tls is None else ContextReloader(tls, _create_ssl_context, is_node=True)
+    server.tls = context
     threading.Thread(target=server.serve_forever, name="raftstorage-metrics", daemon=True).start()
     return server

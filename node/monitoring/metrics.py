@@ -39,7 +39,7 @@ from raftstorage.node.rpc.x509 import earliest_expiry
 from raftstorage.node.versions import VERSIONS
 from raftstorage.proto.admin_pb2 import Installation, Validity
 from raftstorage.proto.settings.upkeep import BACKUP_TRY, CONTINUOUS_JOBS, OFFLOAD, PACK, RESTORE, VERIFY
-from raftstorage.proto.transport.tls import TlsFiles
+from raftstorage.proto.transport.tls import Access, TlsFiles
 
 if TYPE_CHECKING:
     from raftstorage.node.datadir.identity import NodeIdentity
@@ -402,9 +402,11 @@ class NodeMetrics:
         self.disk_reserve.set_function(lambda: gauge.reserve)
         self.disk_full.set_function(lambda: gauge.level is not SpaceLevel.AMPLE)
 
-    def watch_certificate(self, files: TlsFiles) -> None:
+    def watch_certificate(self, files: TlsFiles, is_unusable: Callable[[], bool]) -> None:
         """Export the certificate's validity period. The files are read on each scrape, as they may be renewed."""
         self._certificate = files
+        help_text = "1 while this node refuses to load its new TLS files, or others would reject its certificate"
+        Gauge("raftstorage_node_certificate_unusable", help_text, registry=self.registry).set_function(is_unusable)
         for at, when in enumerate(("begin", "expiry")):
             name = f"raftstorage_node_certificate_{when}_timestamp_seconds"
             help_text = (
@@ -500,7 +502,7 @@ class NodeMetrics:
     # ---- HTTP server ----
 
     def serve(
-        self, host: str, port: int, tls: TlsFiles | None = None, console: Callable[[], bytes] | None = None
+        self, host: str, port: int, tls: Access | None = None, console: Callable[[], bytes] | None = None
     ) -> int:
         """Serve the metrics in a background thread, over HTTPS if `tls` is given, and return the port.
 

@@ -542,6 +542,11 @@ class _ServerConnection(Connection):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._server.add_connection(self)
         super().connection_made(transport)
+        # TLS 1.2 also resumes sessions without tickets, and OpenSSL then skips the check of the certificate.
+        shown = transport.get_extra_info("peercert")
+        is_resumed = shown and transport.get_extra_info("ssl_object").session_reused
+        if is_resumed and ssl.cert_time_to_seconds(shown["notAfter"]) < time.time():
+            self.transport.abort()
 
     def connection_lost(self, error: Exception | None) -> None:
         self._server.remove_connection(self)

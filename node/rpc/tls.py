@@ -20,7 +20,12 @@ from raftstorage.node.options import NodeOptions
 from raftstorage.node.rpc.auth import Authorizer, TokenFile
 from raftstorage.node.rpc.limits import message_limit
 from raftstorage.node.rpc.server import Server
-from raftstorage.node.rpc.x509 import ClientCertificate, RevocationList, count_passed_validity_bounds
+from raftstorage.node.rpc.x509 import (
+    ClientCertificate,
+    RevocationList,
+    count_passed_validity_bounds,
+    lacks_peer_role,
+)
 from raftstorage.proto.addresses import partition_address
 from raftstorage.proto.transport.tls import (
     GUEST_CERTIFICATE,
@@ -42,6 +47,7 @@ MAX_SHOWN_CALLERS = 5
 MAX_PROBE_CONNECTIONS, MAX_PROBE_BYTES = 100, 4096
 #: The node verifies its unchanged certificate again after this time, in case a file could not be read or parsed.
 REVERIFY_SECONDS = 600.0
+PEER_ROLE = "the role peer (the URI raftstorage:peer)"
 
 
 class Security:
@@ -54,8 +60,8 @@ class Security:
         exposed: Other machines can reach the port without TLS, and `--insecure` was not given. Causes a warning.
         probes: The host:port of a plaintext health service, for Kubernetes probes, which do not support TLS.
         host: The host name or IP address that this node advertises.
-        has_peers: Other nodes connect to `host`. Without them, the certificate may lack it, because clients can
-            use another name.
+        has_peers: The cluster has other members. Without them, the certificate may lack the role `peer`, and also
+            `host`, because clients can use another name. The node updates the attribute of this name.
         helm_release: The node's --helm-release.
 
     Raises:
@@ -77,10 +83,14 @@ class Security:
     ) -> None:
         self.files = files
         self._host = name_to_verify(files, host) if files else host
-        self._has_peers = has_peers
+        self.has_peers = has_peers
         self._adviser = Adviser(helm_release)
         #: The credentials that this node uses to connect to other nodes.
-        self.access = None if files is None else Access(files, allow_plaintext=plain, is_node=True)
+        self.access = (
+            None
+            if files is None
+            else Access(files, allow_plaintext=plain, is_node=True, find_loss=self._find_loss)
+        )
         self._plain = plain
         self._is_exposed = exposed
         self._context = None if self.access is None else _server_context(self.access)
@@ -88,6 +98,8 @@ class Security:
         self._tokens = TokenFile(tokens)
         self._probes = probes
         self._revoked = None if files is None else RevocationList(files.crl)
+        # What the certificate has lacked ever since the start. A renewal that also lacks it changes nothing.
+        self._always_missing = self._list_missing()
         self._authorizer = Authorizer(self._tokens, plain=plain, revoked=self._revoked)
         # The latest result of `find_certificate_problem`, and the state of the files and the clock that it is for.
         self._certificate_problem = ""
@@ -129,7 +141,7 @@ class Security:
         """Return the SSL context for a new connection."""
         assert self.access is not None  # noqa: S101
         assert self._context is not None  # noqa: S101
-        self.access.material()  # reloads the files, and reports new ones that are unusable
+        self.access.context()  # reloads the files for dialing too, and reports new ones that are unusable
         before, self._in_use = self._in_use, self._context()
         if before is not self._in_use:
             log.info("loaded a new certificate")
@@ -151,6 +163,26 @@ class Security:
         """Return the certificates of the connected clients. Thread-safe."""
         return self._authorizer.list_client_certificates()
 
+    def _list_missing(self) -> set[str]:
+        """Return what the certificate in the files lacks, of what other nodes require."""
+        if self.files is None:
+            return set()
+        missing = {PEER_ROLE} if lacks_peer_role(self.files) else set()
+        return missing | {f"the host name {self._host}"} if lacks_host(self.files, self._host) else missing
+
+    def _find_loss(self) -> str:
+        """Return why the certificate in the files would lock this node out of its cluster, or ""."""
+        missing = self._list_missing()
+        self._always_missing &= missing
+        lost = sorted(missing - self._always_missing)
+        return f"it lacks {' and '.join(lost)}" if lost and self.has_peers else ""
+
+    def has_unusable_certificate(self) -> bool:
+        """Return whether `problems` would report the certificate after the next connection. Thread-safe."""
+        assert self.access is not None  # noqa: S101
+        self.access.material()
+        return bool(self.access.material.problem or self.find_certificate_problem())
+
     def find_certificate_problem(self) -> str:
         """Return why others will reject this node's certificate, with advice, or "" if no reason is known.
 
@@ -160,7 +192,8 @@ class Security:
         if self.files is None:
             return ""
         now = time.time()
-        state = self.files.signature(), count_passed_validity_bounds(self.files, now), now // REVERIFY_SECONDS
+        period = count_passed_validity_bounds(self.files, now), now // REVERIFY_SECONDS
+        state = self.files.signature(), period, self.has_peers
         if state != self._verified_state:
             self._certificate_problem, self._verified_state = self._verify_certificate(self.files), state
         return self._certificate_problem
@@ -169,7 +202,9 @@ class Security:
         if reason := diagnose_own_certificate(files, as_server=True):
             statement = f"nodes and clients will reject this node's certificate ({reason})"
             return format_problem(statement, "issue a new certificate for the node")
-        return self._find_missing_host() if self._has_peers else ""
+        if self.has_peers and lacks_peer_role(files):
+            return format_problem(f"this node's certificate lacks {PEER_ROLE}", "issue one that has this role")
+        return self._find_missing_host() if self.has_peers else ""
 
     def _find_missing_host(self) -> str:
         if self.files is None or not self._host or not lacks_host(self.files, self._host):
@@ -226,7 +261,8 @@ def _server_context(access: Access) -> ContextReloader:
     if not access.material().certificate:
         where = access.files.ca.parent
         raise TlsError(f"{where}: a node requires a certificate and its key (tls.crt, tls.key)")
-    context = ContextReloader(access.files, _optional_client_auth_context, is_node=True)
+    access.context()  # so that there is an old certificate to keep, even if the node has not dialed yet
+    context = access.create_reloader(_optional_client_auth_context)
     context()
     return context
 
@@ -239,6 +275,9 @@ def _optional_client_auth_context(files: TlsFiles) -> ssl.SSLContext:
     made = ssl_context(ssl.PROTOCOL_TLS_SERVER, files)
     made.load_verify_locations(cadata=GUEST_CERTIFICATE.decode())
     made.verify_mode = ssl.CERT_OPTIONAL
+    # A resumed session would skip the check of the certificate's dates. See also the server's `connection_made`.
+    made.options |= ssl.OP_NO_TICKET
+    made.num_tickets = 0
     return made
 
 

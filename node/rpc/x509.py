@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import NamedTuple
 
 from raftstorage.proto.admin_pb2 import Validity
+from raftstorage.proto.auth import roles_from_uris
 from raftstorage.proto.transport.tls import (
     VALIDITY_ERRORS,
     TlsError,
@@ -170,6 +171,20 @@ def _read_validities(files: TlsFiles, _state: object) -> tuple[list[Validity], l
                 break
     chain = [validity(own), *(validity(each, is_ca=True) for each in intermediates)]
     return chain, [validity(each, is_ca=True) for each in issuers]
+
+
+def lacks_peer_role(files: TlsFiles) -> bool:
+    """Return whether the node's certificate is certain to lack the role `peer`."""
+    from cryptography import x509
+
+    try:
+        own = x509.load_pem_x509_certificate(files.read().certificate)
+        names = own.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
+    except x509.ExtensionNotFound:
+        return True
+    except (ValueError, x509.InvalidVersion, x509.DuplicateExtension, x509.UnsupportedGeneralNameType):
+        return False
+    return "peer" not in roles_from_uris(names.get_values_for_type(x509.UniformResourceIdentifier))
 
 
 def _read_names(certificate: str) -> set[str]:

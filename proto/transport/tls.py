@@ -285,17 +285,25 @@ class Reloader(Generic[T]):
 
     If the new files cannot be used, the old certificate stays in use and `problem` gives the reason. With
     `log_warnings`, the reason is also logged. A node (`is_node`) never replaces a certificate that its peers
-    accept with a certificate that they would reject.
+    accept with a certificate that they would reject. `find_loss` returns why files that verify must not replace
+    the current ones, or "".
     """
 
     def __init__(
-        self, files: TlsFiles, make: Callable[[TlsFiles], T], *, log_warnings: bool = False, is_node: bool = False
+        self,
+        files: TlsFiles,
+        make: Callable[[TlsFiles], T],
+        *,
+        log_warnings: bool = False,
+        is_node: bool = False,
+        find_loss: Callable[[], str] = str,
     ) -> None:
         self.problem = ""
         self._files = files
         self._make = make
         self._log_warnings = log_warnings
         self._is_node = is_node
+        self._find_loss = find_loss
         # Whether peers accept the current certificate, as far as a local check can determine.
         self._accepted_by_peers = False
         self._current: tuple[object, T] | None = None
@@ -316,10 +324,13 @@ class Reloader(Generic[T]):
                 if self._is_node or self._current is not None:
                     reason = diagnose_own_certificate(self._files, as_server=self._is_node, peers=self._is_node)
                 if self._current is not None:
+                    loss = self._find_loss()
                     if self._files.signature() != signature:  # the files changed while they were being read
                         return self._current[1]
                     if reason and (self._accepted_by_peers or reason.endswith(VALIDITY_ERRORS)):
                         raise TlsError(reason)
+                    if loss:
+                        raise TlsError(loss)
             except (TlsError, OSError) as error:
                 if self._current is None:
                     raise
@@ -384,22 +395,27 @@ class Access:
     Attributes:
         allow_plaintext: Fall back to plain text if the server does not use TLS.
         is_node: True if the credentials belong to a node.
+        find_loss: See `Reloader`.
     """
 
     files: TlsFiles
     token: Callable[[], str] | None = None
     allow_plaintext: bool = False
     is_node: bool = False
+    find_loss: Callable[[], str] = field(default=str, repr=False, compare=False)
     #: Returns the file contents that are currently in use.
     material: Reloader[TlsMaterial] = field(init=False, repr=False, compare=False)
     _context: Reloader[ssl.SSLContext] = field(init=False, repr=False, compare=False)
 
     def __post_init__(self) -> None:
-        object.__setattr__(
-            self, "material", Reloader(self.files, TlsFiles.read, log_warnings=True, is_node=self.is_node)
+        object.__setattr__(self, "material", self.create_reloader(TlsFiles.read, log_warnings=True))
+        object.__setattr__(self, "_context", self.create_reloader(partial(ssl_context, ssl.PROTOCOL_TLS_CLIENT)))
+
+    def create_reloader(self, make: Callable[[TlsFiles], T], *, log_warnings: bool = False) -> Reloader[T]:
+        """Return a `Reloader` that accepts the same new files as these credentials do."""
+        return Reloader(
+            self.files, make, log_warnings=log_warnings, is_node=self.is_node, find_loss=self.find_loss
         )
-        dials = partial(ssl_context, ssl.PROTOCOL_TLS_CLIENT)
-        object.__setattr__(self, "_context", Reloader(self.files, dials, is_node=self.is_node))
 
     def options(self) -> list[tuple[str, str]]:
         """Return the additional gRPC options for a new channel."""

@@ -15,6 +15,11 @@ scp() {
     target=${target#*@}
     command scp -D "$SFTP_SERVER" "${@:1:$#-1}" "localhost:$MACHINES/${target/://}" || exit
 }
+openssl() {
+    local ports=($PORTS) id=${3//[^0-9:]/}
+    [ "$1" != s_client ] || [ -n "$HAS_ADDRESSES" ] || set -- "$1" "$2" "localhost:${ports[${id%:*} - 1]}"
+    command openssl "$@"
+}
 chown() { :; }
 sleep() { command sleep 0.2; }
 runuser() { "${@:4}"; }

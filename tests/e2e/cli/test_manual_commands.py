@@ -71,7 +71,11 @@ def renew_certificates(machines: LocalMachines) -> None:
         return [(machines.directory / directory.format(number) / "tls.crt").read_text() for number in ALL_NODES]
 
     old = read_certificates("certs/node-{}")
-    machines.run_as_admin(*read_blocks(OPERATIONS, "Renew the certificates"))
+    (renewal,) = read_blocks(OPERATIONS, "Renew the certificates")
+    report = machines.run_as_admin(renewal.replace("certs issue --all", "certs issue node-2 --role writer"))
+    assert "node-2 does not present" in report and "cannot load the new certificate" in report, report
+    machines.run_as_admin("raftstorage certs issue node-2 --role peer")
+    assert "does not present" not in machines.run_as_admin(renewal)
     installed = read_certificates("node-{}/etc/raftstorage/tls")
     assert installed == read_certificates("certs/node-{}") and set(installed).isdisjoint(old)
 

@@ -16,7 +16,7 @@ import pytest
 from cryptography.hazmat.primitives import serialization
 from prometheus_client import CollectorRegistry, Gauge
 from raftstorage.node.monitoring.http import MAX_CONNECTIONS, ConsolePage, start_http_server
-from raftstorage.proto.transport.tls import TlsFiles
+from raftstorage.proto.transport.tls import Access, TlsFiles
 
 from tests.support.certificates import Authority
 
@@ -101,14 +101,13 @@ def test_the_tls_key_may_be_encrypted(tmp_path: Path) -> None:
     context = ssl.create_default_context(cafile=files / "ca.crt")
     for password in (lambda: "secret", None):
         tls = TlsFiles(files / "tls.crt", files / "tls.key", files / "ca.crt", password=password)
-        server = start_http_server(CollectorRegistry(), "127.0.0.1", 0, tls)
-        address = f"https://127.0.0.1:{server.server_port}/metrics"
         if password is None:
             with pytest.raises(OSError):
-                urllib.request.urlopen(address, context=context)
-        else:
-            with urllib.request.urlopen(address, context=context) as page:
-                assert page.status == 200
+                start_http_server(CollectorRegistry(), "127.0.0.1", 0, Access(tls))
+            continue
+        server = start_http_server(CollectorRegistry(), "127.0.0.1", 0, Access(tls))
+        with urllib.request.urlopen(f"https://127.0.0.1:{server.server_port}/metrics", context=context) as page:
+            assert page.status == 200
         server.shutdown()
         server.server_close()
 
@@ -116,7 +115,7 @@ def test_the_tls_key_may_be_encrypted(tmp_path: Path) -> None:
 @pytest.mark.parametrize("uses_tls", [False, True])
 def test_leaked_connections_are_closed_and_do_not_lock_out_a_scraper(tmp_path: Path, uses_tls: bool) -> None:
     tls = TlsFiles.from_directory(Authority().issue(tmp_path / "node", "peer")) if uses_tls else None
-    server = start_http_server(CollectorRegistry(), "127.0.0.1", 0, tls)
+    server = start_http_server(CollectorRegistry(), "127.0.0.1", 0, tls and Access(tls))
     address = "127.0.0.1", server.server_port
     leaked = [socket.create_connection(address, timeout=30) for _ in range(3 * MAX_CONNECTIONS)]
     try:

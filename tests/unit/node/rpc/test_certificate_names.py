@@ -48,7 +48,7 @@ def test_a_renewal_that_drops_the_name_is_reported(authority: Authority) -> None
     security = secure(authority, "db-1")
     for host, count in (("db-2", 1), ("db-1", 0), ("db-2.", 1), ("db-1.", 0)):
         authority.issue("node", hosts=[host])
-        assert len(security.problems()) == count
+        assert security.has_unusable_certificate() == bool(count) and len(security.problems()) == count
 
 
 def test_a_node_without_a_cluster_gives_the_reason_to_its_peers_and_to_status(authority: Authority) -> None:
