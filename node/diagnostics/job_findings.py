@@ -6,7 +6,15 @@ import shlex
 from collections.abc import Iterator, Sequence
 
 from raftstorage.proto import UPKEEP_LEVEL
-from raftstorage.proto.settings.upkeep import BACKUP, CONTINUOUS_JOBS, FOLLOW, IDLE_STATE, OFFLOAD, PACK
+from raftstorage.proto.settings.upkeep import (
+    BACKUP,
+    CONTINUOUS_JOBS,
+    FOLLOW,
+    IDLE_STATE,
+    OFFLOAD,
+    PACK,
+    UNRESOLVED,
+)
 
 from .delays import check_delays
 from .finding import Finding
@@ -90,9 +98,12 @@ def _check_directories(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
     """Report the voters whose jobs would fail on a directory. This is advice, because only a leader runs jobs."""
     for reply in list_replies(statuses):
         for option, reason in sorted(reply.upkeep.unwritable.items()) if reply.role != "learner" else ():
+            path = reply.upkeep.settings.options.get(option, "").removesuffix(UNRESOLVED)
             yield Finding(
-                f"node {reply.node_id} cannot write to its {option} directory "
-                f"{reply.upkeep.settings.options.get(option, '')} ({reason}), which it needs as the leader",
+                f"node {reply.node_id} cannot write to its {option} directory {path} ({reason}), which it needs "
+                "as the leader"
+                if path
+                else f"node {reply.node_id} cannot read its {option} directory ({reason})",
                 "mount or create the directory on that machine, and let the node's account write to it. Under "
                 "systemd, also allow it in the unit (docs/operations/systemd-operations.md, Allow a directory)",
                 advisory=True,

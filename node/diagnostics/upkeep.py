@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 
 from raftstorage.proto import admin_pb2 as pb
-from raftstorage.proto.settings.upkeep import BACKUP, IDLE_STATE, PACK, is_option_relevant
+from raftstorage.proto.settings.upkeep import BACKUP, IDLE_STATE, PACK, UNRESOLVED, is_option_relevant
 from raftstorage.proto.site_role import has_unfenced_source
 
 from .databases import summarize_databases
@@ -32,8 +32,9 @@ def describe_differences(statuses: Sequence[NodeStatus]) -> Iterator[str]:
     for option in sorted({option for each in settings.values() for option in each}):
         nodes: dict[str, list[str]] = {}
         for node in sorted(settings):
-            if is_option_relevant(option, is_learner=node in learners):
-                nodes.setdefault(settings[node].get(option, "unset"), []).append(str(node))
+            value = settings[node].get(option, "unset")
+            if is_option_relevant(option, is_learner=node in learners) and not value.endswith(UNRESOLVED):
+                nodes.setdefault(value, []).append(str(node))
         if len(nodes) > 1:
             values = (f"{value} on node{'s' * (len(ids) > 1)} {', '.join(ids)}" for value, ids in nodes.items())
             yield f"{option} is {' but '.join(values)}"

@@ -10,16 +10,16 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
-from raftstorage.node.upkeep.options import Settings
+from raftstorage.node.upkeep.options import UpkeepOptions
+from raftstorage.proto.settings.upkeep import UNRESOLVED
 from raftstorage.proto.stores.locations import parse_location
 
 log = logging.getLogger(__name__)
 
-#: The options that name a store to which a job writes. The settings have `blob-store` only with `offload-after`.
-STORE_OPTIONS = ("backup", "blob-store")
 CHECK_INTERVAL_SECONDS = 10.0
 #: A check that has not returned after this long is reported, because its mount probably hangs.
 MAX_CHECK_SECONDS = 30.0
+HUNG = "its file system does not respond"
 
 
 def find_write_obstacle(directory: Path) -> str:
@@ -43,12 +43,18 @@ def find_write_obstacle(directory: Path) -> str:
 
 
 class DirectoryMonitor:
-    """Checks each store that is a directory in a daemon thread of its own, for which the node never waits."""
+    """Checks each store that is a directory in a daemon thread of its own, for which the node never waits.
 
-    def __init__(self, settings: Settings) -> None:
-        locations = {option: parse_location(settings[option]) for option in STORE_OPTIONS if option in settings}
+    Attributes:
+        stores: A copy of `UpkeepOptions.stores`, in which each directory is resolved as soon as it responds.
+    """
+
+    def __init__(self, options: UpkeepOptions) -> None:
+        self.stores = dict(options.stores)
+        self._written = options.settings.keys()  # a node that does not offload only reads its blob store
+        locations = {option: parse_location(each.removesuffix(UNRESOLVED)) for option, each in self.stores.items()}
         self._directories = {option: path for option, path in locations.items() if isinstance(path, Path)}
-        self._obstacles = dict.fromkeys(self._directories, "")
+        self._obstacles = {key: HUNG if each.endswith(UNRESOLVED) else "" for key, each in self.stores.items()}
         #: By option, the monotonic time at which the running check began, or None between checks.
         self._checking_since: dict[str, float | None] = dict.fromkeys(self._directories)
         self._stopped = threading.Event()
@@ -66,14 +72,20 @@ class DirectoryMonitor:
         obstacles, now = dict(self._obstacles), time.monotonic()
         for option, since in self._checking_since.items():
             if since is not None and now - since > MAX_CHECK_SECONDS:
-                obstacles[option] = "its file system does not respond"
+                obstacles[option] = HUNG
         return {option: obstacle for option, obstacle in obstacles.items() if obstacle}
 
     def _watch(self, option: str) -> None:
         directory = self._directories[option]
+        if self._obstacles[option]:
+            log.warning("starting without the %s directory %s (%s)", option, directory, HUNG)
         while not self._stopped.is_set():
             self._checking_since[option] = time.monotonic()
             obstacle = find_write_obstacle(directory)
+            # `realpath` ignores errors, so a mount that fails instead of hanging would hide its links.
+            if self.stores[option].endswith(UNRESOLVED) and (not obstacle or os.access(directory, os.F_OK)):
+                self.stores[option] = os.path.realpath(directory)
+            obstacle = obstacle if option in self._written else ""
             if obstacle and obstacle != self._obstacles[option]:
                 log.warning("this node cannot write to its %s directory %s (%s)", option, directory, obstacle)
             self._obstacles[option], self._checking_since[option] = obstacle, None

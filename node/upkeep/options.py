@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import os
 import re
+import threading
 from collections.abc import Callable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from raftstorage.node.options import OptionError
@@ -13,7 +14,7 @@ from raftstorage.proto.databases import check_name
 from raftstorage.proto.settings.backup_key import load_key
 from raftstorage.proto.settings.node_flags import MIB, NodeFlags
 from raftstorage.proto.settings.retention import parse_retention
-from raftstorage.proto.settings.upkeep import BACKUP, BACKUP_TRY, FOLLOW, OFFLOAD, PACK, PRUNE, VERIFY
+from raftstorage.proto.settings.upkeep import BACKUP, BACKUP_TRY, FOLLOW, OFFLOAD, PACK, PRUNE, UNRESOLVED, VERIFY
 from raftstorage.proto.sites import BACKUP_PREFIX, is_backup
 from raftstorage.proto.stores.bucket import BucketStore
 from raftstorage.proto.stores.interface import Purpose, StoreError
@@ -27,6 +28,8 @@ DAY_SECONDS = 86_400
 DEFAULT_CHECK_INTERVAL = "7d"
 #: A job needs this much memory just to start.
 MIN_MEMORY_BYTES = 128 * MIB
+#: How long a start waits for a directory's symbolic links. After that, `DirectoryMonitor` resolves them.
+MAX_RESOLVE_SECONDS = 2.0
 
 #: The options on which all nodes should agree, by name and in normal form. Options that are off are omitted.
 Settings = Mapping[str, str]
@@ -42,6 +45,8 @@ class UpkeepOptions:
         memory_bytes: The memory limit of each job.
         follow: The source and options of `raftstorage follow`, or nothing if the node does not replicate.
         is_single_writer: The backup's store has no conditional PUT, so only one job at a time may write to it.
+        stores: The locations of the backup and the blob store, by option. `settings` has the blob store only if
+            the node offloads.
     """
 
     settings: Settings = field(default_factory=dict)
@@ -49,16 +54,19 @@ class UpkeepOptions:
     memory_bytes: int = NodeFlags.upkeep_memory_bytes
     follow: tuple[str, ...] = ()
     is_single_writer: bool = False
+    stores: Settings = field(default_factory=dict)
 
     @classmethod
     def from_flags(cls, flags: NodeFlags) -> UpkeepOptions:
         """Validate the flags, and read the key file. Raises OptionError."""
         _check_combination(flags)
         settings = _normalize_settings(flags)
-        if flags.backup and flags.blob_store:
-            inner, outer = sorted((settings["backup"], _normalize_location(flags.blob_store)), reverse=True)
-            if f"{inner}/".startswith(f"{outer}/"):
-                raise OptionError(f"--backup and --blob-store overlap in {inner}: give each its own location")
+        stores = {option: settings[option] for option in ("backup", "blob-store") if option in settings}
+        is_checked = flags.backup or isinstance(parse_location(flags.blob_store), Path)
+        if flags.blob_store and is_checked and "blob-store" not in stores:
+            stores["blob-store"] = _normalize_location(flags.blob_store)
+        if overlap := describe_overlap(stores):
+            raise OptionError(f"{overlap}: give each its own location")
         follow = [flags.follow, *["--all"] * flags.follow_all]
         follow += [f"--site-tls={flags.follow_tls}"] if flags.follow_tls else []
         if flags.check:  # a node that starts must serve its clients anyway, and `status` shows the job's error
@@ -72,7 +80,13 @@ class UpkeepOptions:
             flags.upkeep_memory_bytes,
             tuple(follow) if flags.follow else (),
             is_conditional_put_disabled(flags.backup, BACKUP_VARIABLE_PREFIX),
+            stores,
         )
+
+    def with_stores(self, stores: Settings) -> UpkeepOptions:
+        """Return these options with other values for the `stores`."""
+        settings = {option: stores.get(option, value) for option, value in self.settings.items()}
+        return replace(self, settings=settings, stores=stores)
 
     def build_command(self, job: str, address: str) -> list[str]:
         """Return the arguments of `raftstorage` that run a configured job for the node at `address`."""
@@ -88,6 +102,13 @@ class UpkeepOptions:
             BACKUP_TRY: ["backup", "try", backup, cluster, "--all"],
             FOLLOW: ["follow", *self.follow, cluster, f"--beside={address}"],
         }[job]
+
+
+def describe_overlap(stores: Settings) -> str:
+    """Return a statement if one of the two stores is known to be inside the other, and otherwise ""."""
+    known = sorted(each for each in stores.values() if not each.endswith(UNRESOLVED))
+    is_inside = len(known) == 2 and f"{known[1]}/".startswith(f"{known[0]}/")
+    return f"--backup and --blob-store overlap in {known[1]}" if is_inside else ""
 
 
 class _BackupBucket(BucketStore):
@@ -152,7 +173,11 @@ def _normalize_settings(flags: NodeFlags) -> Settings:
 
 def _normalize_location(text: str) -> str:
     if isinstance(parse_location(text), Path):
-        return str(Path(absolute_location(text)).resolve())
+        path, resolved = absolute_location(text), list[str]()
+        thread = threading.Thread(target=lambda: resolved.append(os.path.realpath(path)), daemon=True)
+        thread.start()  # a hung mount blocks only this thread
+        thread.join(MAX_RESOLVE_SECONDS)
+        return resolved[0] if resolved else path + UNRESOLVED
     if has_credentials(text):  # the location appears in the status
         raise ValueError("the URL must not contain a password or a query: use environment variables for those")
     found = re.fullmatch(r"((?:s3|gs|az)://)/*([^/].*)", text)

@@ -56,7 +56,7 @@ class JobRunner:
         restore_bytes: Callable[[], int],
     ) -> None:
         self.processes: dict[str, JobProcess] = {}
-        self._options = options
+        self.options = options
         self._address = address
         self._tls = tls
         self._scratch = scratch.absolute()
@@ -70,7 +70,7 @@ class JobRunner:
         environment = self._build_environment(name)
         if trusted_time is not None:
             environment[TRUSTED_TIME_VARIABLE] = repr(trusted_time)
-        command = [*COMMAND, *self._options.build_command(name, self._address)]
+        command = [*COMMAND, *self.options.build_command(name, self._address)]
         level = logging.DEBUG if name in (BACKUP, OFFLOAD) else logging.INFO  # these print every pass
         try:
             if name == BACKUP_TRY:
@@ -90,7 +90,7 @@ class JobRunner:
             environment.pop(TOKEN_VARIABLE, None)
         paths = {
             TLS_VARIABLE: self._tls,
-            BACKUP_KEY_VARIABLE: self._options.key_file,
+            BACKUP_KEY_VARIABLE: self.options.key_file,
             "TMPDIR": self._job_tmpdir if name == BACKUP_TRY else None,
         }
         return environment | {variable: str(path) for variable, path in paths.items() if path is not None}
@@ -104,7 +104,7 @@ class JobRunner:
         for name, process in list(self.processes.items()):
             if (error := process.poll()) is None:
                 silence = SILENCE_SECONDS * 2 ** min(self._hangs[name], MAX_DOUBLINGS)
-                process.enforce_limits(self._options.memory_bytes, silence)
+                process.enforce_limits(self.options.memory_bytes, silence)
                 if name == BACKUP_TRY and self._measure_spare_bytes() < 0:
                     process.kill("stopped to protect the disk reserve: the node needs more space")
                 continue

@@ -14,7 +14,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from raftstorage.node.upkeep.options import DAY_SECONDS, Settings
+from raftstorage.node.upkeep.options import DAY_SECONDS, Settings, describe_overlap
 from raftstorage.proto.admin_pb2 import UpkeepJob, UpkeepSettings, UpkeepState
 from raftstorage.proto.settings.node_flags import NodeFlags
 from raftstorage.proto.settings.upkeep import (
@@ -25,6 +25,7 @@ from raftstorage.proto.settings.upkeep import (
     OFFLOAD,
     PACK,
     PRUNE,
+    UNRESOLVED,
     VERIFY,
     is_option_relevant,
 )
@@ -102,7 +103,7 @@ class Observation:
         confirmed_at: When an operator last confirmed the time, or 0.
         monotonic: The leader's monotonic clock, in seconds.
         stopping: The jobs that were stopped on this node, and whose processes have not exited yet.
-        is_single_writer: See `UpkeepOptions`.
+        is_single_writer, stores: See `UpkeepOptions`.
         learners: The `members` that have no vote.
     """
 
@@ -117,6 +118,7 @@ class Observation:
     stopping: Collection[str] = ()
     is_single_writer: bool = False
     learners: Collection[int] = ()
+    stores: Settings = field(default_factory=dict)
 
     def list_concerned(self, option: str) -> list[int]:
         """Return the members whose value of `option` matters."""
@@ -137,7 +139,17 @@ def list_unscheduled(settings: Settings, state: UpkeepState) -> list[str]:
         if kind.is_continuous
         and kind.option in settings
         and (name, settings[kind.location_option]) not in recorded
+        and not settings[kind.location_option].endswith(UNRESOLVED)
     ]
+
+
+def _find_store_obstacle(kind: JobKind, stores: Settings) -> str:
+    """Return why a job must not use its store, or "". To delete in a directory, it must rule out an overlap."""
+    own = stores.get(kind.location_option, "")
+    for option in stores if kind.deletes_by and own.startswith("/") else [kind.location_option]:
+        if stores.get(option, "").endswith(UNRESOLVED):
+            return f"paused: the {option} directory does not respond"
+    return "paused: backup and blob-store overlap" if own and describe_overlap(stores) else ""
 
 
 def _is_succeeding(job: UpkeepJob, now: float) -> bool:
@@ -244,7 +256,7 @@ class Schedule:
         for name, kind in JOBS.items():
             if self._is_set_anywhere(kind.option, seen):
                 job, location = previous.get(name), self._settings.get(kind.location_option, "")
-                if job is None or location not in ("", job.location):
+                if job is None or not (location in ("", job.location) or location.endswith(UNRESOLVED)):
                     job = UpkeepJob(name=name, location=location, since=seen.now)
                 self._jobs[name] = job
 
@@ -281,6 +293,8 @@ class Schedule:
             return "yields to a separate job"
         if kind.option not in self._settings:
             return "not configured on the leader"
+        if reason := _find_store_obstacle(kind, seen.stores):
+            return reason
         if kind.deletes_by and (reason := self._find_disagreement(kind, seen)):
             return reason
         is_encrypted = self._is_set_anywhere("backup-key-file", seen)

@@ -24,7 +24,7 @@ from raftstorage.node.rpc.admin_client import connect_admin
 from raftstorage.node.service.storage import StorageService
 from raftstorage.node.upkeep.directories import DirectoryMonitor
 from raftstorage.node.upkeep.facts import find_separate_jobs, is_read_only_site, list_uncollected, list_unpacked
-from raftstorage.node.upkeep.options import Settings, UpkeepOptions
+from raftstorage.node.upkeep.options import Settings, UpkeepOptions, describe_overlap
 from raftstorage.node.upkeep.runner import JobRunner
 from raftstorage.node.upkeep.schedule import JOBS, Observation, Schedule, list_unscheduled, restart_delay
 from raftstorage.proto import UPKEEP_LEVEL
@@ -86,7 +86,7 @@ class Supervisor:
         self._driver = driver
         self._cluster_id = cluster_id
         self._services = services
-        self._directories = DirectoryMonitor(options.settings)
+        self._directories = DirectoryMonitor(options)
         self._term: _Term | None = None
         self._follow_error = ""
         self._follow_exits = 0
@@ -139,6 +139,8 @@ class Supervisor:
     def list_problems(self) -> Iterator[str]:
         """Yield the problems that the jobs' records do not show: the replicator's, and jobs without a record."""
         driver = self._driver
+        if overlap := describe_overlap(self._options.stores):
+            yield format_problem(overlap, "give each its own location, and restart the node")
         if error := self._follow_error:
             yield format_problem(f"the replicator has ended ({error})", "check the node's log")
         # A rolling upgrade must stay healthy, although it runs no job yet. A new cluster starts at level 0.
@@ -173,6 +175,9 @@ class Supervisor:
     async def _tick(self) -> None:
         for name, error in (await self.runner.reap()).items():
             self._record_exit(name, error)
+        if (stores := dict(self._directories.stores)) != self._options.stores:
+            self._options = self.runner.options = self._options.with_stores(stores)
+            self._end_term()  # the schedule has the former settings
         if self._options.follow and time.monotonic() >= self._follow_restart_at:
             self._ensure_running(FOLLOW)
         driver = self._driver
@@ -226,6 +231,7 @@ class Supervisor:
             stopping=[name for name, each in processes.items() if each.is_cancelled],
             is_single_writer=self._options.is_single_writer,
             learners=self._list_learners(),
+            stores=self._options.stores,
         )
         wanted = term.schedule.plan(seen)
         # A job extrapolates the trusted time that it started with. After a suspend or a confirmation, that would

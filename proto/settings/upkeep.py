@@ -18,6 +18,10 @@ FOLLOW = "follow"
 #: The state of a job on a secondary or fenced site.
 IDLE_STATE = "idle on a read-only site"
 
+#: Ends a directory's path in a node's settings while its symbolic links are unknown, because its mount hangs. Such
+#: a value differs from every resolved path, so a leader of any release deletes nothing under that option.
+UNRESOLVED = " (unresolved)"
+
 #: Holds the id of the process with which `raftstorage.ops.child` dies.
 PARENT_VARIABLE = "RAFTSTORAGE_PARENT_PID"
 #: Holds the number of the file descriptor that receives the reports.

@@ -51,6 +51,13 @@ def test_invalid_options_are_refused(flags, message):
         upkeep(**flags)
 
 
+@pytest.mark.parametrize("offload_after", ["", "1d"])
+def test_an_overlap_through_a_link_is_refused(tmp_path, offload_after):
+    (tmp_path / "link").symlink_to(tmp_path / "blobs" / "site")
+    with pytest.raises(OptionError, match="overlap"):
+        upkeep(backup=f"{tmp_path}/link", blob_store=f"{tmp_path}/blobs", offload_after=offload_after)
+
+
 def test_a_file_sets_the_options_with_relative_paths(tmp_path):
     create_key_file(tmp_path / "key")
     (tmp_path / "node.toml").write_text(

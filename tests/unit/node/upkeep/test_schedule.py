@@ -15,6 +15,7 @@ from raftstorage.ops.backups.prune import prune
 from raftstorage.ops.backups.writer import back_up
 from raftstorage.proto.admin_pb2 import UpkeepState
 from raftstorage.proto.settings.retention import parse_retention
+from raftstorage.proto.settings.upkeep import UNRESOLVED
 
 from tests.unit.node.upkeep.helpers import upkeep
 from tests.unit.ops.backups.simulated_time import DAY, SimulatedTime
@@ -61,6 +62,32 @@ class MockCluster:
 
     def days(self, name):
         return [(at - START) // DAY for at in self.runs[name]]
+
+
+@pytest.mark.parametrize(
+    ("node", "backup", "blob_store", "stopped"),
+    [
+        (1, "/b", "/s", ""),
+        (1, "/b?", "/s", "backup prune backup-try offload"),
+        (1, "/b", "/s?", "prune offload"),
+        (1, "/b?", "s3://s", "backup prune backup-try"),
+        (1, "s3://b", "/s?", "offload"),
+        (1, "/b", "/b/s", "backup prune backup-try offload"),
+        (2, "/b?", "/s", "prune"),
+        (2, "/b", "/s?", "offload"),
+    ],
+)
+def test_nothing_is_deleted_in_a_directory_whose_links_are_unknown(node, backup, blob_store, stopped):
+    """`node` restarts, and cannot resolve the paths that end in a question mark. Node 1 is the leader."""
+    stores = {"backup": backup, "blob-store": blob_store}
+    resolved = {option: each.rstrip("?") for option, each in stores.items()}
+    cluster = MockCluster(SETTINGS | resolved | {"verify-every": "1", "backup-try-every": "1"})
+    assert cluster.run_day() == set(JOBS)
+    stores = {option: each.replace("?", UNRESOLVED) for option, each in stores.items()}
+    cluster.members[node] = cluster.members[node] | stores
+    cluster.elect()
+    assert set(JOBS) - cluster.run_day(stores=stores if node == 1 else resolved) == set(stopped.split())
+    assert all(job.has_passed for job in cluster.schedule.state.jobs), "the jobs' records must be kept"
 
 
 def test_a_year_with_leader_changes_and_an_outage(seed):

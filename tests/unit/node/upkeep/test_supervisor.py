@@ -36,7 +36,7 @@ from tests.support import in_process
 from tests.support.certificates import Authority
 from tests.support.in_process import start_nodes
 from tests.unit.node.databases import Hosting, write
-from tests.unit.node.upkeep.helpers import upkeep
+from tests.unit.node.upkeep.helpers import hang_mount, upkeep
 
 pytestmark = pytest.mark.integration
 
@@ -385,6 +385,38 @@ def test_a_hung_mount_is_reported_and_delays_nothing(site, tmp_path, monkeypatch
         site.close()
     finally:
         mounted.set()
+
+
+@pytest.mark.parametrize("overlaps", [False, True])
+def test_a_node_starts_on_a_hung_mount_and_resolves_its_links_later(site, tmp_path, overlaps):
+    mount, blobs = tmp_path / "mount", tmp_path / "blobs"
+    mount.mkdir()
+    (mount / "site").symlink_to(target := blobs / "site" if overlaps else tmp_path / "backup")
+    flags = {"backup": f"{mount}/site", "backup_keep": "7d", "blob_store": str(blobs), "offload_after": "1"}
+    site.make_heavy_jobs_due()
+    with hang_mount(mount):
+        write(site.start(**flags).database("shop"), value=1)
+        (finding,) = list_unwritable(site.statuses())
+        assert f"backup directory {mount}/site (its file system does not respond)" in finding.text
+        site.wait_for(lambda: site.jobs("state"))
+        assert {site.jobs("state")[name] for name in ("backup", "prune", "offload")} == {
+            "paused: the backup directory does not respond"
+        }
+    site.wait_for(lambda: site.jobs("location")["backup"] == str(target))
+    assert site.statuses()[0].reply.upkeep.settings.options["backup"] == str(target)
+    if overlaps:
+        assert {site.jobs("state")[name] for name in ("backup", "prune", "offload")} == {
+            "paused: backup and blob-store overlap"
+        }
+        assert any(f"overlap in {target}" in each.text and not each.advisory for each in diagnose(site.statuses()))
+    else:
+        site.wait_for(lambda: {"backup", "offload"} <= site.processes.keys())
+
+
+def test_a_hung_blob_store_is_reported_by_a_node_that_only_reads_it(site, tmp_path):
+    with hang_mount(tmp_path / "mount"):
+        write(site.start(blob_store=f"{tmp_path}/mount/blobs").database("shop"), value=1)
+        assert any("cannot read its blob-store directory" in each.text for each in diagnose(site.statuses()))
 
 
 def test_a_scheduled_pack_waits_for_the_first_commit_after_a_copy(site, tmp_path):
