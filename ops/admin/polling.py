@@ -59,6 +59,7 @@ class StatusClient:
 
     A caller that polls until it has an answer sets `poll_seconds`. A query then waits no longer than that, and
     does not repeat refused connections. A slow node's call continues, and a later query gets its result.
+    Name resolution may take `dns_seconds`, if that is longer than a query's timeout.
     """
 
     def __init__(
@@ -67,6 +68,7 @@ class StatusClient:
         access: CommandAccess = None,
         database: str = "",
         poll_seconds: float | None = None,
+        dns_seconds: float = 0.0,
     ) -> None:
         #: The members that the nodes have reported, by advertised address.
         self.members: dict[str, ReportedMember] = {}
@@ -78,7 +80,7 @@ class StatusClient:
         self._access = access
         self._addresses = dict.fromkeys(addresses)
         self._channels: dict[str, AdminChannel] = {}
-        self._poll_seconds = poll_seconds
+        self._poll_seconds, self._dns_seconds = poll_seconds, dns_seconds
         self._calls: dict[str, asyncio.Task[Any]] = {}  # the calls whose result has not been returned yet
         self._runner: asyncio.Runner | None = None  # its loop runs only during a call
         self._lock = threading.Lock()
@@ -277,7 +279,13 @@ class StatusClient:
     ) -> AdminChannel:
         self.relayed.discard(address)
         self.misdirected.discard(address)
-        connect = partial(open_admin_channel, access=access, step_seconds=seconds, is_retried=is_retried)
+        connect = partial(
+            open_admin_channel,
+            access=access,
+            step_seconds=seconds,
+            dns_seconds=self._dns_seconds,
+            is_retried=is_retried,
+        )
         with suppress(WrongNode):
             return await connect({address: self.members.get(address)})
         # No path leads to the member, so let the query show what is at its address.
@@ -319,9 +327,9 @@ def require_database(statuses: Sequence[NodeStatus], name: str) -> None:
         )
 
 
-def query_cluster(addresses: str | None, timeout: float) -> list[NodeStatus]:
+def query_cluster(addresses: str | None, timeout: float, dns_seconds: float = 0.0) -> list[NodeStatus]:
     """Query the status of the whole cluster once. See `ClusterPoller`."""
-    with ClusterPoller(addresses) as cluster:
+    with ClusterPoller(addresses, dns_seconds=dns_seconds) as cluster:
         return cluster.poll(timeout)
 
 
@@ -346,13 +354,18 @@ class ClusterPoller:
     """
 
     def __init__(
-        self, addresses: str | None, access: CommandAccess = None, poll_seconds: float | None = None
+        self,
+        addresses: str | None,
+        access: CommandAccess = None,
+        poll_seconds: float | None = None,
+        dns_seconds: float = 0.0,
     ) -> None:
         given = DEFAULT_ADDRESSES if addresses is None else addresses.strip()
         self._directory = given if is_embedded(given) else ""
         self._given, self.database = ([], "") if self._directory else split_location(given)
         self._addresses_are_explicit = addresses is not None
-        self._client = StatusClient(self._given, False if self._directory else access, self.database, poll_seconds)
+        access = False if self._directory else access
+        self._client = StatusClient(self._given, access, self.database, poll_seconds, dns_seconds)
         self._exit_stack = ExitStack()
 
     def __enter__(self) -> ClusterPoller:

@@ -15,9 +15,13 @@ from raftstorage.ops.arguments.options import JsonOption, NodeAddresses, NodeTim
 from raftstorage.ops.output.terminal import NON_TERMINAL_WIDTH, cli_command, print_json
 from rich.console import Console
 
+#: glibc waits 5 s for a dead name server before it asks the next one.
+DNS_TIMEOUT_SECONDS = 7.0
+
 
 @cli_command
 def status(
+    context: typer.Context,
     addresses: NodeAddresses = None,
     as_json: JsonOption = False,
     timeout: NodeTimeout = 2.0,
@@ -28,8 +32,10 @@ def status(
     """Show the state of every node, any problems, and how to fix them.
 
     The cluster is healthy, degraded or unavailable. Exits with status 1 if it is unavailable (cannot commit).
+    Unless you give --timeout, it waits up to 7 s for DNS, in case the first name server is down.
     """
-    statuses = query_cluster(addresses, timeout)
+    is_limited = getattr(context.get_parameter_source("timeout"), "name", "") != "DEFAULT"
+    statuses = query_cluster(addresses, timeout, 0.0 if is_limited else DNS_TIMEOUT_SECONDS)
     if as_json:
         findings = [asdict(finding) for finding in diagnose(statuses)]
         print_json(status_json.as_json(statuses) | {"findings": findings, "view": view_as_json(statuses)})

@@ -156,6 +156,7 @@ async def open_admin_channel(
     errors: dict[str, grpc.aio.AioRpcError] | None = None,
     *,
     call_seconds: float = 0.0,
+    dns_seconds: float = 0.0,
     is_retried: bool = False,
 ) -> AdminChannel:
     """Connect to the first of the `targets` that responds. Earlier targets are preferred.
@@ -166,6 +167,7 @@ async def open_admin_channel(
         step_seconds: The time limit of each step until the server's first byte.
         errors: Receives by address why a direct connection has failed.
         call_seconds: How long the node may then take to identify itself, if that is longer than `step_seconds`.
+        dns_seconds: How long name resolution may take, if that is longer than `step_seconds`.
         is_retried: The caller dials again after a failure. Otherwise a connection that was refused or closed is
             repeated here, unless its address is a member's own.
 
@@ -173,7 +175,7 @@ async def open_admin_channel(
         grpc.aio.AioRpcError: All targets have failed. This is the error of the first target.
     """
     limits = Limits(
-        step_seconds,
+        max(step_seconds, dns_seconds),
         step_seconds,
         redial_seconds=0.0,
         overlaps=CONNECTION_OVERLAPS,
