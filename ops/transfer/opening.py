@@ -47,7 +47,9 @@ def open_source(text: str, blob_dir: Path | None = None, wait_timeout: float | N
             if layer.family is Family.RELSTORAGE:
                 _disable_idle_timeout(layer.inner)
         endpoint = stack.enter_context((ClientEndpoint if kind.is_plain(Family.CLUSTER) else Endpoint)(text, kind))
-        if not IStorageIteration.providedBy(kind.storage):
+        # A wrapper may forward `iterator` without declaring the interface.
+        is_forwarded = IStorageIteration.providedBy(kind.inner) and hasattr(kind.storage, "iterator")
+        if not (is_forwarded or IStorageIteration.providedBy(kind.storage)):
             raise CommandError(f"cannot copy from {endpoint.name}: the storage has no iterator", 2)
         _warn_if_untested(endpoint.name, [each for each in kind.list_layers() if not each.is_tested])
         blob_settings = ""

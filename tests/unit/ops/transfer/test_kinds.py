@@ -130,3 +130,19 @@ def test_a_source_without_an_iterator_is_refused(monkeypatch):
     with pytest.raises(CommandError, match="has no iterator"):
         open_source("mock://")
     assert storage.close.called
+
+
+def test_a_wrapper_that_forwards_the_iterator_is_an_untested_source(tmp_path, monkeypatch, capsys):
+    class MockBlobWrapper:
+        """Like zodb-s3blobs, it forwards attributes, and declares none of the inner storage's interfaces."""
+
+        def __getattr__(self, name):
+            if name.startswith("__"):
+                raise AttributeError(name)
+            return getattr(inner, name)
+
+    inner = FileStorage(str(write_history(tmp_path / "Data.fs", "1: 0")), read_only=True)
+    monkeypatch.setattr("raftstorage.ops.transfer.opening.open_storage", lambda *_: MockBlobWrapper())
+    with open_source("mock://") as source:
+        assert [each.tid for each in source.kind.iterate(p64(0), None)] == [inner.lastTransaction()]
+    assert "untested kind of storage" in capsys.readouterr().err
