@@ -355,6 +355,6 @@ def explain_disk_full(
         return error
     return DiskFull(
         f"{error}. The disk of {directory} is full: free up space until df shows "
-        f"{MAX_BALLAST_BYTES >> 20} MiB, or enlarge the disk, {next_step}. Do not delete anything in "
-        f"{directory} itself"
+        f"{MAX_BALLAST_BYTES >> 20} MiB and df -i shows free inodes, or enlarge the disk, {next_step}. Do not "
+        f"delete anything in {directory} itself"
     )

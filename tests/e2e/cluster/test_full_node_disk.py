@@ -85,6 +85,7 @@ def test_follower_with_a_full_disk_exits_and_recovers_without_affecting_clients(
     log = cluster.log_path(FOLLOWER).read_text()
     assert "fatal: [Errno 28] No space left on device" in log
     assert f"The disk of {cluster.node_directory(FOLLOWER)} is full: free up space " in log
+    assert "df -i shows free inodes" in log
     work(2)
     small.make_room()
     cluster.start(FOLLOWER)
