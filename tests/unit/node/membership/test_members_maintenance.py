@@ -78,3 +78,24 @@ def test_a_follower_that_has_not_responded_yet_does_not_lag_by_the_whole_log() -
         await asyncio.wait([task])
 
     asyncio.run(check())
+
+
+def test_the_lag_of_a_peer_that_never_responds_counts_from_the_election() -> None:
+    async def check() -> None:
+        seen: asyncio.Queue[dict[int, Lag]] = asyncio.Queue()
+        driver: Any = SimpleNamespace(on_ready=[], on_role=[], on_installed=[], role=Role.LEADER, transactions=0)
+        driver.applied_index, driver.missing_bytes = 0, lambda match: 0
+        driver.peers = lambda: [PeerState(2, 0, "probe")]
+        members: Any = SimpleNamespace(reconcile=lambda: asyncio.sleep(0))
+        observer: Any = SimpleNamespace(lags=seen.put_nowait)
+        task = asyncio.create_task(LeaderMaintenance(driver, members, observer).run())
+        driver.applied_index = 1_000
+        driver.on_role[0](RoleChange(Role.LEADER, 2, 1))
+        for entries in (0, 5, 50):
+            driver.applied_index = 1_000 + entries
+            driver.on_ready[0]()
+            assert (await seen.get())[2].entries == entries
+        task.cancel()
+        await asyncio.wait([task])
+
+    asyncio.run(check())
