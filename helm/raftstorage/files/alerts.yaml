@@ -1,5 +1,6 @@
 # Prometheus alerting rules. Outside Kubernetes, list this file under rule_files. Clusters are distinguished by the
 # namespace and job labels. docs/operations/alerts.md has a runbook for each alert, and tests/unit/helm tests the rules.
+# The chart selects its release by these labels, so every rule on the nodes' metrics must keep both in its result.
 # Series of a named database have the label `database`, which a summary shows as JOB/NAME.
 # The label `feature` says what an alert is about. The rules are sorted by it, and start with the core alerts.
 groups:
@@ -114,6 +115,7 @@ groups:
 
       - alert: RaftStorageCertificateEnds
         # Automatic renewal normally happens with a third of the lifetime left, so alert only below 20%.
+        # With cert-manager, the chart omits the half about clients.
         expr: |
           raftstorage_node_certificate_expiry_timestamp_seconds - time() < 14 * 86400
             and raftstorage_node_certificate_expiry_timestamp_seconds - time() < 0.2 * (
@@ -132,6 +134,14 @@ groups:
             or its CA certificate,{{ end }} expires in
             {{ $value | humanizeDuration }}.
           runbook: docs/operations/alerts.md#raftstoragecertificateends
+
+      - alert: RaftStorageCertificateUnusable
+        expr: raftstorage_node_certificate_unusable == 1
+        for: 10m
+        labels: {severity: warning, feature: core}
+        annotations:
+          summary: The TLS files of {{ $labels.instance }} are unusable. Correct them before the node restarts.
+          runbook: docs/operations/alerts.md#raftstoragecertificateunusable
 
       - alert: RaftStorageNoBackup
         # A new database has no backup until the next run, which is within an hour by default.

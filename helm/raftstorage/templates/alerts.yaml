@@ -22,5 +22,17 @@ spec:
   {{- with $alerts.runbookUrl }}
   {{- $rules = regexReplaceAll "( +)runbook: docs/operations/alerts.md(#.+)" $rules (printf "$0\n${1}runbook_url: %s$2" (replace "$" "$$" .)) }}
   {{- end }}
-  {{- $rules | nindent 2 }}
+  {{- $rules = fromYaml $rules }}
+  {{- $targets := printf `label_replace(label_replace(vector(1), "namespace", "%s", "", ""), "job", "%s-peers", "", "")` .Release.Namespace (include "raftstorage.fullname" .) }}
+  {{- range (first $rules.groups).rules }}
+  {{- /* A connection keeps the certificate with which it began, long after cert-manager has renewed it. */}}
+  {{- if and (eq .alert "RaftStorageCertificateEnds") (include "raftstorage.tls" $ | fromYaml).issuer }}
+  {{- $_ := set . "expr" (splitList "\nor min by (namespace, job, client)" .expr | first) }}
+  {{- end }}
+  {{- /* Only the chart's ServiceMonitor gives the nodes known labels. Applications have labels of their own. */}}
+  {{- if and (dig "serviceMonitor" "enabled" false $metrics) (not (contains "raftstorage_client_" .expr)) }}
+  {{- $_ := set . "expr" (printf "(%s)\nand on (namespace, job) %s" (trim .expr) $targets) }}
+  {{- end }}
+  {{- end }}
+  {{- toYaml $rules | nindent 2 }}
 {{- end }}

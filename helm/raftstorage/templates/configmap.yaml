@@ -6,6 +6,14 @@ metadata:
   namespace: {{ .Release.Namespace | quote }}
   labels:
     {{- include "raftstorage.labels" . | nindent 4 }}
+  {{- /* Rendered manifests have no release notes, and Kustomize drops comments. */}}
+  {{- with include "raftstorage.monitoringWarning" . }}
+  annotations:
+    raftstorage/warning: {{ quote . }}
+  {{- end }}
 data:
   replicas: {{ int .Values.replicaCount | quote }}
   readReplicas: {{ include "raftstorage.readReplicas" . | quote }}
+  # No pod reads these. Otherwise they would change only the hooks, which Argo CD does not compare.
+  databases: {{ .Values.databases | default list | toJson | quote }}
+  quotas: {{ .Values.quotas | default dict | toJson | quote }}

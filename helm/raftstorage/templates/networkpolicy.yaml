@@ -15,6 +15,9 @@ spec:
   ingress:
     - ports:
         - port: grpc
+        # Linkerd and Istio's ambient mode carry meshed traffic on these ports.
+        - port: 4143
+        - port: 15008
       from:
         # The other nodes, and the release's Jobs.
         - podSelector:
@@ -51,6 +54,8 @@ spec:
   egress:
     - ports:
         - port: {{ int .Values.ports.grpc }}
+        - port: 4143
+        - port: 15008
       to:
         - podSelector:
             matchLabels:

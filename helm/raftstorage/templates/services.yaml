@@ -32,10 +32,7 @@ spec:
   selector:
     {{- include "raftstorage.clusterLabel" . | nindent 4 }}
   ports:
-    - name: grpc
-      port: {{ int .Values.ports.grpc }}
-      targetPort: grpc
-      protocol: TCP
+    {{- include "raftstorage.grpcPort" . | nindent 4 }}
 {{- range $role := list "write" "read" }}
 ---
 {{- if eq $role "write" }}
@@ -66,8 +63,5 @@ spec:
     {{- include "raftstorage.selector" $ | nindent 4 }}
     {{- end }}
   ports:
-    - name: grpc
-      port: {{ int $.Values.ports.grpc }}
-      targetPort: grpc
-      protocol: TCP
+    {{- include "raftstorage.grpcPort" $ | nindent 4 }}
 {{- end }}

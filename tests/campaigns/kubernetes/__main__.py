@@ -64,7 +64,7 @@ def main(
         helms.mkdir()
         (helms / "helm").symlink_to(pinned_helm(4))
         (helms / "helm3").symlink_to(pinned_helm(3))
-        if "alerts" in (names or CHECKS):
+        if {"alerts", "shared-prometheus"}.intersection(names or CHECKS):
             (helms / "prometheus").symlink_to(download_tool("prometheus.py") / "prometheus")
         os.environ["PATH"] = f"{helms}:{programs}:{Path(sys.executable).parent}:{os.environ['PATH']}"
         arguments = [directory, os.pathsep.join(map(str, archives)), "keep" if keep else "", *(names or CHECKS)]

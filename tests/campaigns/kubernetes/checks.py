@@ -53,12 +53,12 @@ LANES = (
         "certificate": operations.check_certificate,
         "strategies": rollouts.check_strategies,
     },
-    {"alerts": alerts.check_alerts},
+    {"shared-prometheus": alerts.check_shared_prometheus, "alerts": alerts.check_alerts},
 )
 CHECKS = EXCLUSIVE | LANES[0] | LANES[1] | LANES[2] | LANES[3]
 #: The checks that need the Plone image.
 WITH_PLONE = {"plone", "replace-release", "machines"}
 #: The checks that need the image of the previous release.
-WITH_PREVIOUS = {"upgrade", "rollouts"}
+WITH_PREVIOUS = {"upgrade", "rollouts", "shared-prometheus"}
 #: The checks that need the S3 server.
 WITH_OBJECT_STORE = {"backup", "databases", "blob-store", "restore", "upgrade", "rollouts", "alerts", *WITH_PLONE}

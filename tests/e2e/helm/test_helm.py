@@ -606,7 +606,7 @@ def test_service_monitor_needs_the_operator(helm: str) -> None:
     assert {"targetLabel": "job", "replacement": chosen[0]["metadata"]["name"]} in endpoint["relabelings"]
 
     without = run(helm, "template", "demo", str(CHART), "--set", "metrics.serviceMonitor.enabled=true")
-    assert without.returncode == 0 and "ServiceMonitor" not in without.stdout
+    assert without.returncode == 0 and "kind: ServiceMonitor" not in without.stdout
 
 
 def test_notes_explain_how_to_connect(helm: str, tmp_path: Path) -> None:

@@ -108,7 +108,7 @@ def test_network_policy_lets_backups_reach_their_store(helm: str) -> None:
         chosen = {owner for owner, labels in pods.items() if labels.get(name["key"]) in name["values"]}
         assert len(chosen) == 2 and all("backup" in str(owner) for owner in chosen)
         nodes, names, *others = policy["egress"]
-        assert nodes["ports"] == [{"port": 7000}]
+        assert nodes["ports"] == [{"port": 7000}, {"port": 4143}, {"port": 15008}]
         (to,) = nodes["to"]
         selector = to["podSelector"]["matchLabels"].items()
         assert any(selector <= labels.items() for owner, labels in pods.items() if owner not in chosen)

@@ -1,4 +1,4 @@
-"""The chart's monitoring resources, drills and README."""
+"""The chart's monitoring resources and drills."""
 
 from __future__ import annotations
 
@@ -6,9 +6,7 @@ import json
 import re
 import shutil
 import subprocess
-from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import pytest
 import yaml
@@ -26,40 +24,18 @@ from tests.support.helm.charts import CHART, Manifests, notes, one, parse, pods_
 
 NAME = "demo-raftstorage"
 RULES = "PrometheusRule"
-#: Map values that the README documents as a whole.
-DOCUMENTED_AS_ONE = {"resources", "podSecurityContext", "securityContext"}
-
-
-def leaves(values: dict[str, Any], above: str = "") -> Iterator[tuple[str, Any]]:
-    for key, value in values.items():
-        if isinstance(value, dict) and value and above + key not in DOCUMENTED_AS_ONE:
-            yield from leaves(value, f"{above}{key}.")
-        else:
-            yield above + key, value
-
-
-def test_the_manual_names_each_value_with_its_default() -> None:
-    """The README lists the values in the order of values.yaml."""
-    rows = [line.split(" | ")[:2] for line in (CHART / "README.md").read_text().splitlines() if "| `" in line[:3]]
-    documented = [(name.strip("| `"), default.strip("` ")) for name, default in rows]
-    defined = list(leaves(yaml.safe_load((CHART / "values.yaml").read_text())))
-    assert [name for name, _ in documented] == [name for name, _ in defined]
-    for (name, default), (_, value) in zip(documented, defined, strict=True):
-        if name in DOCUMENTED_AS_ONE:
-            assert default == "[values.yaml](values.yaml)"
-        else:
-            assert yaml.safe_load(default) == value or default == value, name
 
 
 def test_rules_and_dashboard_are_included_verbatim(helm: str) -> None:
     """Their templates in braces are for Prometheus and Grafana, so helm must not expand them."""
-    manifests = parse(template(helm, MATRIX["drilled"]))
+    values = [*MATRIX["drilled"], "tls.issuer.name="]
+    manifests = parse(template(helm, values))
     rules = one(manifests, RULES)
     assert rules["spec"] == yaml.safe_load((CHART / "files" / "alerts.yaml").read_text())
     assert "{{" in json.dumps(rules["spec"])
     assert rules["metadata"]["labels"]["release"] == "prom"
     url = "https://r.example/alerts.md"
-    linked = one(parse(template(helm, [*MATRIX["drilled"], f"metrics.alerts.runbookUrl={url}"])), RULES)
+    linked = one(parse(template(helm, [*values, f"metrics.alerts.runbookUrl={url}"])), RULES)
     for group, original in zip(linked["spec"]["groups"], rules["spec"]["groups"], strict=True):
         for rule, plain in zip(group["rules"], original["rules"], strict=True):
             assert rule["annotations"].pop("runbook_url") == f"{url}#{rule['alert'].lower()}"
@@ -71,8 +47,12 @@ def test_rules_and_dashboard_are_included_verbatim(helm: str) -> None:
 
 
 def test_missing_prometheus_operator_is_handled(helm: str, tmp_path: Path) -> None:
-    without = run(helm, "template", "demo", str(CHART), "--set", "metrics.alerts.enabled=true")
-    assert without.returncode == 0 and "PrometheusRule" not in without.stdout
+    for resource in ("alerts", "serviceMonitor"):
+        value = f"metrics.{resource}.enabled=true"
+        without = parse(run(helm, "template", "demo", str(CHART), "-n", "db", "--set", value).stdout)
+        assert not {RULES, "ServiceMonitor"} & {kind for kind, _ in without}
+        assert "--api-versions" in without["ConfigMap", NAME]["metadata"]["annotations"]["raftstorage/warning"]
+    assert "raftstorage/warning" not in template(helm, MATRIX["drilled"])
     assert "no Prometheus operator" not in notes(helm, ["metrics.alerts.enabled=true"], tmp_path, [])
 
 

@@ -29,7 +29,9 @@ tests:
       - {series: 'raftstorage_node_voters{job="objects", instance="a"}', values: '3x24'}
       - {series: 'raftstorage_node_peer_connected{job="objects", instance="a", peer="2"}', values: '1x4 0x20'}
       - {series: 'raftstorage_node_peer_connected{job="objects", instance="a", peer="3"}', values: '1x24'}
+      - {series: 'raftstorage_node_follower_lag_seconds{job="objects", instance="a", peer="2"}', values: '0x4 60+60x20'}
     alert_rule_test:
+      - {alertname: RaftStorageMemberLags, eval_time: 24m, exp_alerts: []}
       - alertname: RaftStorageNoLeader
         eval_time: 7m
         exp_alerts:
@@ -76,9 +78,9 @@ tests:
     input_series:
       - {series: 'raftstorage_node_role{job="waits", instance="a", role="leader"}', values: '1x9'}
       - {series: 'raftstorage_node_uncommitted_age_seconds{job="waits", instance="a"}', values: '0x4 10+60x4'}
-      - {series: 'raftstorage_node_role{job="disks", instance="a", role="leader"}', values: '1x9'}
-      - {series: 'raftstorage_node_spare_voters{job="disks", instance="a"}', values: '1x4 -1x4'}
-      - {series: 'raftstorage_node_disk_stall_seconds{job="disks", instance="b"}', values: '0x4 10+60x4'}
+      - {series: 'raftstorage_node_role{job="objects", instance="a", role="leader"}', values: '1x9'}
+      - {series: 'raftstorage_node_spare_voters{job="objects", instance="a"}', values: '1x4 -1x4'}
+      - {series: 'raftstorage_node_disk_stall_seconds{job="objects", instance="b"}', values: '0x4 10+60x4'}
       - {series: 'raftstorage_node_role{job="blocked", instance="a", role="leader"}', values: '1x9'}
       - {series: 'raftstorage_node_tick_age_seconds{job="blocked", instance="a"}', values: '0x4 10+60x4'}
       - {series: 'raftstorage_node_role{job="flaps", instance="a", role="leader"}', values: '1x5 0 1 0 1'}
@@ -87,22 +89,33 @@ tests:
       - {series: 'raftstorage_node_role{job="deposed", instance="a", role="leader"}', values: '1x9'}
       - {series: 'raftstorage_node_tick_age_seconds{job="deposed", instance="a"}', values: '0x4 10+60x4'}
       - {series: 'raftstorage_node_role{job="deposed", instance="b", role="leader"}', values: '0x4 1x4'}
-    promql_expr_test:
-      - expr: count by (job) (ALERTS{alertname="RaftStorageCommitsStalled", alertstate="firing"})
-        eval_time: 7m
-        exp_samples:
-          - {labels: '{job="waits"}', value: 1}
-          - {labels: '{job="disks"}', value: 1}
-          - {labels: '{job="blocked"}', value: 1}
-          - {labels: '{job="flaps"}', value: 1}
     alert_rule_test:
+      - alertname: RaftStorageCommitsStalled
+        eval_time: 7m
+        exp_alerts:
+          - exp_labels: {severity: critical, feature: core, job: waits}
+            exp_annotations:
+              summary: Cluster waits does not complete commits.
+              runbook: docs/operations/alerts.md#raftstoragecommitsstalled
+          - exp_labels: {severity: critical, feature: core, job: objects}
+            exp_annotations:
+              summary: Cluster objects does not complete commits.
+              runbook: docs/operations/alerts.md#raftstoragecommitsstalled
+          - exp_labels: {severity: critical, feature: core, job: blocked}
+            exp_annotations:
+              summary: Cluster blocked does not complete commits.
+              runbook: docs/operations/alerts.md#raftstoragecommitsstalled
+          - exp_labels: {severity: critical, feature: core, job: flaps}
+            exp_annotations:
+              summary: Cluster flaps does not complete commits.
+              runbook: docs/operations/alerts.md#raftstoragecommitsstalled
       - alertname: RaftStorageCommitsStalled
         eval_time: 6m
         exp_alerts: []
       - alertname: RaftStorageDiskStalled
         eval_time: 6m
         exp_alerts:
-          - exp_labels: {severity: critical, feature: cluster, job: disks, instance: b}
+          - exp_labels: {severity: critical, feature: cluster, job: objects, instance: b}
             exp_annotations:
               summary: No log write has completed on b for 1m 10s.
               runbook: docs/operations/alerts.md#raftstoragediskstalled
@@ -235,9 +248,9 @@ tests:
   - name: one node stays corrupt, and another repairs itself
     interval: 1m
     input_series:
-      - {series: 'raftstorage_node_corrupt{job="objects", instance="a"}', values: 1x10}
+      - {series: 'raftstorage_node_corrupt{job="objects", instance="a"}', values: '1x10'}
       - {series: 'raftstorage_node_corrupt{job="objects", instance="b"}', values: 1x2 0x8}
-      - {series: 'raftstorage_node_recent_repairs{job="objects", instance="a"}', values: 3x10}
+      - {series: 'raftstorage_node_recent_repairs{job="objects", instance="a"}', values: '3x10'}
       - {series: 'raftstorage_node_recent_repairs{job="objects", instance="b"}', values: 0x2 1x8}
     alert_rule_test:
       - alertname: RaftStorageDataCorrupt
@@ -381,12 +394,14 @@ tests:
       - {series: 'raftstorage_copy_missing{job="objects", instance="a", copy="nightly", database="blog"}', values: '0x60'}
       - {series: 'raftstorage_copy_missing{job="objects", instance="a", copy="nightly", database="shop"}', values: '1x60'}
       # Two one-year certificates, one with ten days left, and a one-day certificate with half a day left.
-      - {series: 'raftstorage_node_certificate_begin_timestamp_seconds{instance="a"}', values: '-30672000x60'}
-      - {series: 'raftstorage_node_certificate_expiry_timestamp_seconds{instance="a"}', values: '864000x60'}
-      - {series: 'raftstorage_node_certificate_begin_timestamp_seconds{instance="b"}', values: '-15768000x60'}
-      - {series: 'raftstorage_node_certificate_expiry_timestamp_seconds{instance="b"}', values: '15768000x60'}
-      - {series: 'raftstorage_node_certificate_begin_timestamp_seconds{instance="c"}', values: '-43200x60'}
-      - {series: 'raftstorage_node_certificate_expiry_timestamp_seconds{instance="c"}', values: '43200x60'}
+      - {series: 'raftstorage_node_certificate_begin_timestamp_seconds{job="objects", instance="a"}', values: '-30672000x60'}
+      - {series: 'raftstorage_node_certificate_expiry_timestamp_seconds{job="objects", instance="a"}', values: '864000x60'}
+      - {series: 'raftstorage_node_certificate_begin_timestamp_seconds{job="objects", instance="b"}', values: '-15768000x60'}
+      - {series: 'raftstorage_node_certificate_expiry_timestamp_seconds{job="objects", instance="b"}', values: '15768000x60'}
+      - {series: 'raftstorage_node_certificate_begin_timestamp_seconds{job="objects", instance="c"}', values: '-43200x60'}
+      - {series: 'raftstorage_node_certificate_expiry_timestamp_seconds{job="objects", instance="c"}', values: '43200x60'}
+      - {series: 'raftstorage_node_certificate_unusable{job="objects", instance="a"}', values: '1x60'}
+      - {series: 'raftstorage_node_certificate_unusable{job="objects", instance="b"}', values: '0x60'}
     alert_rule_test:
       - alertname: RaftStoragePackStalls
         eval_time: 200m
@@ -459,10 +474,17 @@ tests:
       - alertname: RaftStorageCertificateEnds
         eval_time: 1h
         exp_alerts:
-          - exp_labels: {severity: warning, feature: core, instance: a}
+          - exp_labels: {severity: warning, feature: core, job: objects, instance: a}
             exp_annotations:
               summary: The certificate of a, or its CA certificate, expires in 9d 23h 0m 0s.
               runbook: docs/operations/alerts.md#raftstoragecertificateends
+      - alertname: RaftStorageCertificateUnusable
+        eval_time: 1h
+        exp_alerts:
+          - exp_labels: {severity: warning, feature: core, job: objects, instance: a}
+            exp_annotations:
+              summary: The TLS files of a are unusable. Correct them before the node restarts.
+              runbook: docs/operations/alerts.md#raftstoragecertificateunusable
       - alertname: RaftStorageClientCutOff
         eval_time: 1h
         exp_alerts:
@@ -523,11 +545,11 @@ tests:
   - name: upkeep jobs
     interval: 1m
     input_series:
-      - {series: 'raftstorage_upkeep_overdue{job="objects", instance="a", task="backup"}', values: 1x90}
-      - {series: 'raftstorage_upkeep_overdue{job="objects", instance="a", task="pack"}', values: 1x90}
-      - {series: 'raftstorage_upkeep_overdue{job="objects", instance="b", task="pack"}', values: 0x90}
-      - {series: 'raftstorage_upkeep_failures{job="objects", instance="a", task="backup"}', values: 2x90}
-      - {series: 'raftstorage_upkeep_settings_differ{job="objects", instance="a"}', values: 1x90}
+      - {series: 'raftstorage_upkeep_overdue{job="objects", instance="a", task="backup"}', values: '1x90'}
+      - {series: 'raftstorage_upkeep_overdue{job="objects", instance="a", task="pack"}', values: '1x90'}
+      - {series: 'raftstorage_upkeep_overdue{job="objects", instance="b", task="pack"}', values: '0x90'}
+      - {series: 'raftstorage_upkeep_failures{job="objects", instance="a", task="backup"}', values: '2x90'}
+      - {series: 'raftstorage_upkeep_settings_differ{job="objects", instance="a"}', values: '1x90'}
     alert_rule_test:
       - {alertname: RaftStorageUpkeepOverdue, eval_time: 3m, exp_alerts: []}
       - alertname: RaftStorageUpkeepOverdue

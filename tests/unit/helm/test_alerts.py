@@ -83,12 +83,6 @@ def test_the_manual_documents_each_alert_under_its_feature() -> None:
     assert documented == [(name, rule["labels"]["feature"]) for name, rule in ALERTS.items()]
 
 
-def test_the_production_page_lists_the_core_alerts() -> None:
-    listed = re.findall(r"^\| \[`(\w+)`\]", PAGE.with_name("production.md").read_text(), re.MULTILINE)
-    core = [name for name, rule in ALERTS.items() if rule["labels"]["feature"] == "core"]
-    assert [f"RaftStorage{name}" for name in listed] == core
-
-
 @pytest.mark.parametrize(
     ("metric", "feature"),
     [

@@ -18,6 +18,10 @@ SERIES = {
     "raftstorage_node_spare_voters": {"a": 1, "b": 0},
     'raftstorage_node_follower_lag_seconds{peer="2"}': {"a": 5, "b": 90},
     "raftstorage_node_term": {"a": 3, "b": 800},
+    "raftstorage_node_corrupt": {"a": 0, "b": 1},
+    'ALERTS{alertname="RaftStorageDataCorrupt",alertstate="firing"}': {"b": 1},
+    'ALERTS{alertname="RaftStorageDiskFull",alertstate="pending"}': {"b": 1},
+    'ALERTS{alertname="Other",alertstate="firing"}': {"b": 1},
 }
 
 
@@ -34,10 +38,17 @@ def test_stat_panels_use_instant_queries() -> None:
         assert [(target["instant"], target["range"]) for target in each["targets"]] == [(True, False)]
 
 
+def test_upkeep_panels_say_why_they_are_empty() -> None:
+    panels = [each for each in DASHBOARD["panels"] if "raftstorage_upkeep_" in json.dumps(each)]
+    assert panels and all("Helm chart" in each["fieldConfig"]["defaults"]["noValue"] for each in panels)
+
+
 @pytest.mark.integration
 def test_a_cluster_in_danger_is_not_hidden_by_another(tmp_path: Path) -> None:
     queried = {
         "Spare voters": [("{}", 0)],
+        "Firing alerts": [("{}", 1)],
+        "Nodes with corrupt data": [("{}", 1)],
         "Replication lag": [
             ('{namespace="db", job="a", peer="2"}', 5),
             ('{namespace="db", job="b", peer="2"}', 90),
