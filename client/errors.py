@@ -75,7 +75,7 @@ class CommitOutcomeUnknown(ClusterError):
     Attributes:
         transaction_id: The id with which the commit was sent. Empty if it changes several databases.
         body: The serialized transaction. Empty if it changes several databases.
-        era: The client's rollback epoch when the transaction began. If the cluster has been rolled back since, the
+        era: The client's rollback count when the transaction began. If the cluster has been rolled back since, the
             outcome stays unknown.
     """
 

@@ -54,14 +54,14 @@ class EmbeddedCluster(Cluster):
         body: Body,
         *,
         voted_at: str = "",
-        epoch: int | None = None,
+        rollback_count: int | None = None,
         trace: str = "",
         ticket: int = 0,
         space_timeout: float | None = None,
     ) -> bytes:
         """See `Cluster.commit`. If the node is in this process, the first attempt to finish a vote runs inline."""
-        current_epoch, started = self.invalidations.accepted_epoch, time.perf_counter()
-        node = self.local_node if voted_at and not trace and epoch in (None, current_epoch) else None
+        current_count, started = self.invalidations.accepted_rollback_count, time.perf_counter()
+        node = self.local_node if voted_at and not trace and rollback_count in (None, current_count) else None
         try:
             event = None if node is None else node.finish(transaction_id, self.commit_timeout)
         except OSError:
@@ -71,7 +71,7 @@ class EmbeddedCluster(Cluster):
                 transaction_id,
                 body,
                 voted_at=voted_at,
-                epoch=epoch,
+                rollback_count=rollback_count,
                 trace=trace,
                 ticket=ticket,
                 space_timeout=space_timeout,
@@ -80,7 +80,7 @@ class EmbeddedCluster(Cluster):
         if event.HasField("committed"):
             self.metrics.uncounted_finishes.append(ended - started)
             self._publish_metrics_if_due(ended)
-            return self._record_commit(event.committed, self._embedded.address, current_epoch)
+            return self._record_commit(event.committed, self._embedded.address, current_count)
         reason = event.failure.reason
         if reason in (pb.CONFLICT, pb.READ_CONFLICT):
             self._record_latency("finish", started)
@@ -90,10 +90,10 @@ class EmbeddedCluster(Cluster):
             self.metrics.count_refusal(reason)
         seconds_left = max(self.commit_timeout / 2, self.commit_timeout - (ended - started))
         try:
-            return self._commit(transaction_id, body, voted_at, epoch, trace, seconds_left)
+            return self._commit(transaction_id, body, voted_at, rollback_count, trace, seconds_left)
         except ClusterError as error:
             if event is _NO_RESPONSE or reason in UNKNOWN_OUTCOME_REASONS:  # the first attempt may have succeeded
-                raise error_after_send(error, transaction_id, body, epoch) from error
+                raise error_after_send(error, transaction_id, body, rollback_count) from error
             raise
 
     def _send_inline(self, send: Send, timeout: float) -> pb.Event | None:

@@ -22,10 +22,17 @@ MAX_VOTE_SPANS = 1000
 class Committer(Protocol):
     """The methods of `Cluster` that are traced."""
 
-    def call_leader(self, call: Call, *, epoch: int | None) -> tuple[pb.Event, str]: ...
+    def call_leader(self, call: Call, *, rollback_count: int | None) -> tuple[pb.Event, str]: ...
 
     def commit(
-        self, transaction_id: bytes, body: Body, *, voted_at: str, epoch: int | None, trace: str, ticket: int
+        self,
+        transaction_id: bytes,
+        body: Body,
+        *,
+        voted_at: str,
+        rollback_count: int | None,
+        trace: str,
+        ticket: int,
     ) -> bytes: ...
 
 
@@ -41,7 +48,7 @@ class CommitTracer:
         self._tracer = tracer
         self._votes: OrderedDict[bytes, Span] = OrderedDict()
 
-    def call_leader(self, call: Call, *, epoch: int | None = None) -> tuple[pb.Event, str]:
+    def call_leader(self, call: Call, *, rollback_count: int | None = None) -> tuple[pb.Event, str]:
         """Send a vote to the leader, and remember its span for the finish."""
         transaction_id = call.message.transaction_id
         with self._span(call.kind, transaction_id) as span:
@@ -49,14 +56,20 @@ class CommitTracer:
             self._votes[transaction_id] = span
             if len(self._votes) > MAX_VOTE_SPANS:
                 self._votes.popitem(last=False)
-            return self._cluster.call_leader(call, epoch=epoch)
+            return self._cluster.call_leader(call, rollback_count=rollback_count)
 
     def commit(
-        self, transaction_id: bytes, body: Body, *, voted_at: str = "", epoch: int | None = None, ticket: int = 0
+        self,
+        transaction_id: bytes,
+        body: Body,
+        *,
+        voted_at: str = "",
+        rollback_count: int | None = None,
+        ticket: int = 0,
     ) -> bytes:
         with self.trace_commit(transaction_id, voted_at) as trace:
             return self._cluster.commit(
-                transaction_id, body, voted_at=voted_at, epoch=epoch, trace=trace, ticket=ticket
+                transaction_id, body, voted_at=voted_at, rollback_count=rollback_count, trace=trace, ticket=ticket
             )
 
     @contextmanager

@@ -164,7 +164,7 @@ class Attempts(dict[int, pb.Failure | None]):
 
 
 def error_after_send(
-    error: ClusterError, transaction_id: bytes = b"", body: Body = b"", epoch: int | None = None
+    error: ClusterError, transaction_id: bytes = b"", body: Body = b"", rollback_count: int | None = None
 ) -> ClusterError:
     """Return the error to raise instead of `error` when a commit request may already have succeeded.
 
@@ -175,7 +175,7 @@ def error_after_send(
     if is_rejected or isinstance(error, CommitLostInFailover | CommitOutcomeUnknown):
         return error
     text = f"the commit was sent, and may have succeeded: {error}"
-    return CommitOutcomeUnknown(text, transaction_id, body, epoch)
+    return CommitOutcomeUnknown(text, transaction_id, body, rollback_count)
 
 
 class Call(NamedTuple):

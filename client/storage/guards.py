@@ -211,6 +211,6 @@ def check_commit_snapshot(invalidations: InvalidationQueue, transaction: Any) ->
     if before is None:
         return invalidations.latest
     snapshot = previous_tid(before)
-    if invalidations.epoch and invalidations.is_stale(snapshot, _is_snapshot_invalidated):
+    if invalidations.rollback_count and invalidations.is_stale(snapshot, _is_snapshot_invalidated):
         raise POSException.ReadConflictError(invalidations.rollback_message)
     return snapshot

@@ -115,7 +115,7 @@ class RestorePlan:
         self.source = source
         self.target = target
         self.saved_tid = source.archive.last_transaction(source.point)
-        self._epoch = target.invalidations.accepted_epoch
+        self._rollback_count = target.invalidations.accepted_rollback_count
         self.last_tid = target.read_point()
         self.objects = self.record_bytes = self.blobs = self.blob_bytes = self.newer_objects = 0
         self.classes: Counter[str] = Counter()
@@ -184,13 +184,13 @@ class RestorePlan:
             description=description.encode(), extension=dumps({RESTORE_MARK: True}), in_place=planned_on
         ).SerializeToString()
         body = LargeBody(header, self._parts, self.record_bytes) if self.objects else header
-        return Participant(self.target, os.urandom(16), body, "", self._epoch)
+        return Participant(self.target, os.urandom(16), body, "", self._rollback_count)
 
     # ---- reading the database ------------------------------------------------------------------------
 
     def _read_page(self, start: bytes, max_bytes: int = 0) -> pb.CurrentPage:
         """Read current records. Each page can come from another replica, and all must have seen the same packs."""
-        if self._epoch != self.target.invalidations.accepted_epoch:
+        if self._rollback_count != self.target.invalidations.accepted_rollback_count:
             raise PlanOutdated
         tid = self.last_tid
         request = pb.CurrentRecords(

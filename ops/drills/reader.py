@@ -68,7 +68,7 @@ def _read_loop(
     done, reported_at = 0, time.monotonic()
     steps: list[Any] = []
     fallbacks = count_fallbacks()
-    feed, epoch = db.storage.cluster.invalidations, 0  # the rollback epoch of the previous transaction
+    feed, rollback_count = db.storage.cluster.invalidations, 0  # the rollback count of the previous transaction
 
     def report_reads() -> None:
         emit_event(event="read", count=done, **({"reads": steps} if record_reads else {}))
@@ -77,11 +77,11 @@ def _read_loop(
     while not stop.wait(next(pauses)):
         begun = time.monotonic()
         try:
-            began_in = feed.epoch
+            began_in = feed.rollback_count
             with db.transaction() as connection:
-                if feed.epoch != epoch:
+                if feed.rollback_count != rollback_count:
                     newest.clear()
-                epoch = began_in
+                rollback_count = began_in
                 _check_slots(connection, newest)
             done += 1
             if record_reads:

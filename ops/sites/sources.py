@@ -183,7 +183,7 @@ class ClusterSource(Source):
         # Tids that have been announced but not replicated yet.
         self._pending_tids: deque[bytes] = deque(maxlen=MAX_TRACKED_LAG_TRANSACTIONS)
         self._test_restore_reported_at = 0.0
-        self._rollback_epoch = 0  # the rollback epoch at the latest `check`
+        self._rollback_count = 0  # the rollback count at the latest `check`
         cluster.invalidations.sink = self._on_invalidation
 
     def _on_invalidation(self, tid: bytes, oids: Sequence[bytes]) -> None:
@@ -195,7 +195,7 @@ class ClusterSource(Source):
         return pb.Follow(history=self.cluster.history, origin=site.origin, promoted=site.generation)
 
     def check(self, role: SiteRole, copy: Position, address: str) -> Position:
-        site, epoch = self.cluster, self.cluster.invalidations.accepted_epoch
+        site, rollback_count = self.cluster, self.cluster.invalidations.accepted_rollback_count
         # wait for the feature level, which a new cluster does not have yet
         site.supports_level(SUBSCRIPTIONS_LEVEL)
         position = read_position(site)  # this also refreshes the source's site role
@@ -226,7 +226,7 @@ class ClusterSource(Source):
             reason = "" if is_switch or role.stopped else ": it was rolled back to an older copy"
             lost = describe_lost_change(copy, position, find)
             raise SiteRoleRefused(f"{address} does not have this cluster's {lost}{reason}. {_DIVERGED}")
-        self._rollback_epoch = epoch
+        self._rollback_count = rollback_count
         return position if ancestry is Ancestry.ANCESTOR else NO_POSITION
 
     def _check_switch(self, role: SiteRole, last: bytes, address: str) -> None:
@@ -295,7 +295,7 @@ class ClusterSource(Source):
         state = read_fill_state(self.cluster)
         self.filled_to = state.filled_to
         found = state.position, now if refresh and state.is_complete else 0.0
-        if self.cluster.invalidations.accepted_epoch != self._rollback_epoch:
+        if self.cluster.invalidations.accepted_rollback_count != self._rollback_count:
             raise SiteRoleRefused(
                 "the source site was rolled back to an older copy, and may be missing transactions that "
                 "this cluster has"

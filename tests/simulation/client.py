@@ -240,7 +240,7 @@ class SimClient:
         self.invalidations.on_change = self.cache.invalidate
         self.invalidations.on_missed = self.cache.handle_missed_invalidations
         self.invalidations.on_rollback = self._on_rollback
-        self._transaction_epoch = 0  # rollback epoch in which the current transaction began
+        self._rollback_count = 0  # rollback count at which the current transaction began
         self._snapshot, self._begun = Z64, 0.0  # of the latest transaction that writes
         self._oids: list[bytes] = []
         self._opened = False
@@ -267,27 +267,31 @@ class SimClient:
 
     def begin(self) -> None:
         """Begin a transaction."""
-        self._transaction_epoch = self.invalidations.epoch
+        self._rollback_count = self.invalidations.rollback_count
 
     async def run_flow(
-        self, flow: Flow, *, reading: bool = False, epoch: int | None = None
+        self, flow: Flow, *, reading: bool = False, rollback_count: int | None = None
     ) -> tuple[pb.Event, str]:
         """Run a call, and return the response and its sender's address.
 
-        Raises Refused if the response is a failure. See `Replicas.launch` for `epoch`.
+        Raises Refused if the response is a failure. See `Replicas.launch` for `rollback_count`.
         """
         step, address = None, ""
         try:
-            if self._direct is not None and epoch is not None:  # as in `Cluster._run`
+            if self._direct is not None and rollback_count is not None:  # as in `Cluster._run`
                 step = next(flow)
-                while step.send and epoch == self.invalidations.accepted_epoch and self._direct.accepts(step.send):
+                while (
+                    step.send
+                    and rollback_count == self.invalidations.accepted_rollback_count
+                    and self._direct.accepts(step.send)
+                ):
                     address = step.send.address
                     step = flow.send(await self._direct.call(step.send, step.timeout))
         except StopIteration as end:
             event = end.value
         else:
             outcome = FutureResult(self.loop, self._check_order)
-            self.replicas.launch(flow, outcome, epoch, step)
+            self.replicas.launch(flow, outcome, rollback_count, step)
             event, address = await outcome.future
         if event.HasField("failure"):
             if event.failure.reason in UNEXPECTED_REASONS:
@@ -396,7 +400,7 @@ class SimClient:
         snapshot = self.invalidations.last_transaction()
         values = {oid: await self.load(oid, snapshot) for oid in oids}
         if (
-            self._transaction_epoch == self.invalidations.epoch
+            self._rollback_count == self.invalidations.rollback_count
         ):  # Across a rollback, a read may mix both timelines. Only commits are rejected for that.
             self.history.events.append(Read(self.number, begun, self.world.now, snapshot, linearizable, values))
         return values
@@ -440,7 +444,7 @@ class SimClient:
                     defers=self._catches_up,
                     space_timeout=APPLICATION_SPACE_TIMEOUT_SECONDS,
                 )
-                event, address = await self.run_flow(commit, epoch=self._transaction_epoch)
+                event, address = await self.run_flow(commit, rollback_count=self._rollback_count)
             except BaseException:
                 self.invalidations.release()
                 raise
@@ -452,7 +456,7 @@ class SimClient:
             raise
         tid = event.committed.tid
         self.record_outcome(work, "acknowledged", tid)
-        self.replicas.record_commit(event.committed, address, self._transaction_epoch)
+        self.replicas.record_commit(event.committed, address, self._rollback_count)
         await self.deliver_commit(work, tid)
         return tid
 
@@ -465,7 +469,7 @@ class SimClient:
     ) -> Transaction:
         """Run the reads of `commit`, and return the transaction. A client has one transaction at a time."""
         values = dict(await self.read([*oids, *checks], linearizable=False))
-        if self._transaction_epoch != self.invalidations.epoch:
+        if self._rollback_count != self.invalidations.rollback_count:
             raise Refused(pb.Failure(reason=pb.CONFLICT, message="the database was rolled back"))
         self._snapshot, self._begun = self.invalidations.last, self.world.now
         return Transaction(self.rng.randbytes(16), self.name, change, values, checks, self.part_bytes, blobs or {})
@@ -504,7 +508,7 @@ class SimClient:
             connection.send(Call("abort", pb.Abort(transaction_id=work.transaction_id)), None)
 
     async def send_vote(
-        self, work: Transaction, ticket: int, has_merged: bool, epoch: int
+        self, work: Transaction, ticket: int, has_merged: bool, rollback_count: int
     ) -> tuple[pb.Event, str]:
         """Send one vote as the client's `tpc.py` does: only the first request carries blobs."""
         if work.has_voted and isinstance(work.body, BodyWithBlobs):
@@ -526,11 +530,11 @@ class SimClient:
                 make_retry=make_retry,
                 space_timeout=APPLICATION_SPACE_TIMEOUT_SECONDS,
             )
-            return await self.run_flow(flow, epoch=epoch)
+            return await self.run_flow(flow, rollback_count=rollback_count)
         except Refused as refused:
             if refused.failure.reason != pb.NO_UPLOAD or not vote.blobs:
                 raise
-        return await self.send_vote(work, ticket, has_merged, epoch)
+        return await self.send_vote(work, ticket, has_merged, rollback_count)
 
     async def vote(self, work: Transaction) -> str:
         """Vote, resolving some conflicts, and return the address of the leader that voted. Raises as `commit`
@@ -540,7 +544,7 @@ class SimClient:
         # A second conflict is rare in these runs, so even a first vote may ask for a merge lock.
         has_merged = self.rng.random() < 0.5
         for left in reversed(range(resolving)):
-            event, voted_at = await self.send_vote(work, 0, has_merged, self._transaction_epoch)
+            event, voted_at = await self.send_vote(work, 0, has_merged, self._rollback_count)
             conflicts = event.vote.conflicts
             if (has_merged or not conflicts) and self.rng.random() < self.freeze_chance:
                 await asyncio.sleep(self.rng.choice((0.1, 3.0)))  # the lease of the locks lasts one second

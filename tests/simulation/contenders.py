@@ -174,7 +174,7 @@ async def _send_vote(client: SimClient, work: Transaction, ticket: int) -> str:
     """Return the address of the leader that holds the vote, or "" if a reservation has turned the vote back."""
     try:
         event, address = await client.send_vote(
-            work, ticket, client.rng.random() < 0.5, client.invalidations.epoch
+            work, ticket, client.rng.random() < 0.5, client.invalidations.rollback_count
         )
     except Refused as refused:
         if refused.failure.reason != pb.RESERVED:

@@ -274,7 +274,7 @@ class Teller:
             except (ClusterError, Refused) as error:
                 outcome.record_error(position, error)
             else:
-                client.replicas.record_commit(event.committed, address, client.invalidations.epoch)
+                client.replicas.record_commit(event.committed, address, client.invalidations.rollback_count)
                 outcome.record_commit(event.committed.tid)
             if outcome.is_decided:
                 decided.set()

@@ -75,12 +75,12 @@ class WitnessClient(SimClient):
             await self._read_point_direct()
 
     async def _read_point_direct(self) -> bytes:
-        leader, epoch = self.replicas.table.leader(), self.invalidations.accepted_epoch
+        leader, rollback_count = self.replicas.table.leader(), self.invalidations.accepted_rollback_count
         is_direct = self._direct is not None and self.invalidations.last != Z64
         if not is_direct or leader is None or not leader.connected or leader.suspect:
             return b""
         tid = await self._run_barrier(leader, self._choose_witnesses(leader))
-        return tid if epoch == self.invalidations.accepted_epoch else b""
+        return tid if rollback_count == self.invalidations.accepted_rollback_count else b""
 
     def _choose_witnesses(self, leader: Replica) -> list[Replica]:
         rng, table = self._witness_rng, self.replicas.table

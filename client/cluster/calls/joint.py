@@ -26,7 +26,7 @@ class Participant(NamedTuple):
     transaction_id: bytes
     body: Body
     voted_at: str
-    epoch: int
+    rollback_count: int
 
 
 class _LocalParticipants(list[Participant]):
@@ -64,15 +64,15 @@ def _commit(participants: Sequence[Participant], trace: str) -> bytes:
     participants[0].cluster.run_in_loop(attempt.start)
     attempt.decided.wait(None)  # every flow has its own deadline
     outcome = attempt.outcome
-    for each, committed, address, epoch in attempt.responses:
-        each.cluster.record_joint_commit(committed, address, epoch, each.voted_at, started)
+    for each, committed, address, rollback_count in attempt.responses:
+        each.cluster.record_joint_commit(committed, address, rollback_count, each.voted_at, started)
     if outcome.tid:
         return outcome.tid
     position, error = outcome.error
     if not isinstance(error, ClusterError):
         raise error
     if isinstance(error, CommitOutcomeUnknown):
-        if any(each.epoch != each.cluster.invalidations.accepted_epoch for each in participants):
+        if any(each.rollback_count != each.cluster.invalidations.accepted_rollback_count for each in participants):
             with suppress(ClusterError):
                 return _resend(participants)  # only looks the commit up
         raise unknown_outcome(participants, error) from error
@@ -107,10 +107,10 @@ def resolve_joint_outcome(unknown: CommitOutcomeUnknown, delivery_timeout: float
 
 
 def _resend(participants: Sequence[Participant]) -> bytes:
-    for cluster, transaction_id, body, _, epoch in participants:
+    for cluster, transaction_id, body, _, rollback_count in participants:
         # After a rollback, a transaction is only looked up and never sent again, so one participant is enough.
-        if epoch != cluster.invalidations.accepted_epoch:
-            return cluster.resolve_outcome(CommitOutcomeUnknown("", transaction_id, body, epoch))
+        if rollback_count != cluster.invalidations.accepted_rollback_count:
+            return cluster.resolve_outcome(CommitOutcomeUnknown("", transaction_id, body, rollback_count))
     return commit_jointly(participants)
 
 
@@ -123,7 +123,7 @@ class _Attempt:
     def __init__(self, participants: Sequence[Participant], trace: str) -> None:
         self.outcome = JointOutcome(len(participants))
         self.decided: Waiter[None] = Waiter()
-        #: Each participant that was confirmed, with the response, its sender, and the flow's rollback epoch.
+        #: Each participant that was confirmed, with the response, its sender, and the flow's rollback count.
         self.responses: list[tuple[Participant, pb.Committed, str, int]] = []
         self._participants = participants
         self._trace = trace
@@ -136,20 +136,22 @@ class _Attempt:
             each.body.parts.extra_timeout if isinstance(each.body, LargeBody) else 0.0
             for each in self._participants
         ]
-        for position, (cluster, transaction_id, body, voted_at, epoch) in enumerate(self._participants):
+        for position, (cluster, transaction_id, body, voted_at, rollback_count) in enumerate(self._participants):
             if self._has_ended:
                 return
             timeout = cluster.commit_timeout + sum(extra) - extra[position]  # wait for the large participants
-            result = _ParticipantResult(self, position, cluster.invalidations.accepted_epoch)
+            result = _ParticipantResult(self, position, cluster.invalidations.accepted_rollback_count)
             self._runners.append(
-                cluster.launch_commit(transaction_id, body, voted_at, timeout, self._trace, joint, result, epoch)
+                cluster.launch_commit(
+                    transaction_id, body, voted_at, timeout, self._trace, joint, result, rollback_count
+                )
             )
 
-    def on_response(self, position: int, event: pb.Event, address: str, epoch: int) -> None:
+    def on_response(self, position: int, event: pb.Event, address: str, rollback_count: int) -> None:
         if event.HasField("failure"):
             self.on_error(position, RequestRefused(event.failure))
         elif not self._has_ended:
-            self.responses.append((self._participants[position], event.committed, address, epoch))
+            self.responses.append((self._participants[position], event.committed, address, rollback_count))
             self.outcome.record_commit(event.committed.tid)
             self._end_if_decided()
 
@@ -171,12 +173,12 @@ class _Attempt:
 
 
 class _ParticipantResult:
-    """The `Result` of one participant's flow. `epoch` is the rollback epoch in which the flow started."""
+    """The `Result` of one participant's flow. `rollback_count` is the count at which the flow started."""
 
-    def __init__(self, attempt: _Attempt, position: int, epoch: int) -> None:
+    def __init__(self, attempt: _Attempt, position: int, rollback_count: int) -> None:
         self._attempt = attempt
         self._position = position
-        self._epoch = epoch
+        self._epoch = rollback_count
         self.done = False
 
     def set_result(self, result: tuple[pb.Event, str]) -> None:

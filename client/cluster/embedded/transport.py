@@ -249,10 +249,14 @@ class LocalReplicas(Replicas):
         self._schedule_check()
 
     def launch(
-        self, flow: Flow, result: Result[tuple[pb.Event, str]], epoch: int | None = None, step: Step | None = None
+        self,
+        flow: Flow,
+        result: Result[tuple[pb.Event, str]],
+        rollback_count: int | None = None,
+        step: Step | None = None,
     ) -> FlowRunner | None:
         """See `Replicas.launch`."""
-        running = super().launch(flow, result, epoch, step)
+        running = super().launch(flow, result, rollback_count, step)
         self._schedule_check()
         return running
 

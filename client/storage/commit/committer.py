@@ -93,7 +93,7 @@ class Committer:
         self._lock_number = 0  # orders the commit locks of one thread
         self._suspended: dict[int, Phase] = {}  # commits that wait for a reservation, by `id` of the transaction
         self._last_leader_failure = -math.inf, ""  # time and message of the last failed leader check
-        #: Has the rollback `epoch` and the time (`began_at`) at which this thread's transaction began.
+        #: Has the rollback count and the time (`began_at`) at which this thread's transaction began.
         self.thread_state = threading.local()
         self._is_checked = False  # whether `check_distinct_clusters` has found the storage's database
         self._aborts_failed_vote = False
@@ -120,9 +120,9 @@ class Committer:
         if self._storage.cache.is_locked():
             check_not_interrupting_cache()
         invalidations = self._storage.cluster.invalidations
-        epoch = invalidations.epoch
-        if getattr(self.thread_state, "epoch", epoch) != epoch:  # fail once: the retry reads the current state
-            self.thread_state.epoch = epoch
+        rollback_count = invalidations.rollback_count
+        if getattr(self.thread_state, "rollback_count", rollback_count) != rollback_count:
+            self.thread_state.rollback_count = rollback_count  # fail once: the retry reads the current state
             raise POSException.ReadConflictError(invalidations.rollback_message)
         snapshot = b"" if tid else check_commit_snapshot(invalidations, transaction)
         if self._is_behind_zeo is None:
@@ -154,7 +154,7 @@ class Committer:
             if tid or self._is_in_gap:
                 with zodb_errors():
                     self._track_gap(is_packed=status in PACKED_STATUSES)
-            active = ActiveTransaction(self._storage, transaction, tid, status, epoch)
+            active = ActiveTransaction(self._storage, transaction, tid, status, rollback_count)
             active.message.snapshot = snapshot
             ticket = begin_commit()
             if self.uses_reservations and not tid:

@@ -134,7 +134,7 @@ def _warn_of_unindexed_write(database: str) -> None:
 class ActiveTransaction:
     """A transaction between `tpc_begin` and `tpc_vote`. It collects changes locally until `vote_call` sends them.
 
-    `epoch` is the rollback epoch in which it began. The transaction fails if the cluster is rolled back later.
+    `rollback_count` is the count at which it began. The transaction fails if the cluster is rolled back later.
     """
 
     blobs: PendingBlobs | None = None
@@ -150,10 +150,10 @@ class ActiveTransaction:
     _vote_sent = False  # if true, the leader may hold locks that `abort` must release
 
     def __init__(
-        self, storage: Storage, transaction: Any, tid: bytes | None, status: str | bytes, epoch: int
+        self, storage: Storage, transaction: Any, tid: bytes | None, status: str | bytes, rollback_count: int
     ) -> None:
         self.storage = storage
-        self.epoch = epoch
+        self.rollback_count = rollback_count
         self.transaction = transaction
         self.transaction_id = os.urandom(16)
         self.message = build_header(transaction, tid, status)
@@ -439,7 +439,7 @@ class ActiveTransaction:
                 return body, (), address
             call = vote_call(self.transaction_id, body, self.ticket, has_merged)
             try:
-                event, address = (cluster.tracing or cluster).call_leader(call, epoch=self.epoch)
+                event, address = (cluster.tracing or cluster).call_leader(call, rollback_count=self.rollback_count)
             except ClusterError as error:
                 _raise_if_turned_back(error)
                 if isinstance(error, RequestRefused) and error.reason == pb.NO_UPLOAD:
@@ -473,7 +473,7 @@ class ActiveTransaction:
         checked = (
             {oid: serial for oid, serial in self._checks.items() if oid not in written} if self._checks else {}
         )
-        is_current = self.epoch == cluster.invalidations.accepted_epoch
+        is_current = self.rollback_count == cluster.invalidations.accepted_rollback_count
         return (
             cluster.addresses[0] if is_current and node.vote(self.transaction_id, body, written, checked) else ""
         )
@@ -664,7 +664,7 @@ class VotedTransaction:
                 raise to_zodb_error(
                     unknown_outcome(self._joint_participants, error)
                     if self._joint_tid
-                    else error_after_send(error, self.transaction_id, self._body, self.active.epoch)
+                    else error_after_send(error, self.transaction_id, self._body, self.active.rollback_count)
                 ) from error
         except BaseException as error:
             invalidations.release()
@@ -692,7 +692,7 @@ class VotedTransaction:
                     self.transaction_id,
                     self._body,
                     voted_at=self._voted_at,
-                    epoch=self.active.epoch,
+                    rollback_count=self.active.rollback_count,
                     ticket=ticket,
                 )
             except ClusterError as error:
@@ -745,7 +745,9 @@ def _commit_jointly(votes: Sequence[VotedTransaction]) -> None:
             each._hold_invalidation()
         for left in reversed(range(MAX_UPLOAD_ATTEMPTS)):
             participants = [
-                Participant(each.cluster, each.transaction_id, each._body, each._voted_at, each.active.epoch)
+                Participant(
+                    each.cluster, each.transaction_id, each._body, each._voted_at, each.active.rollback_count
+                )
                 for each in votes
             ]
             try:

@@ -56,7 +56,7 @@ class Loader:
         """Load an object's latest revision before `tid`."""
         invalidations = self.cluster.invalidations
         before, clamped = self._clamp_tid(tid) if _preceding(tid) > invalidations.last else (tid, False)
-        if epoch := invalidations.accepted_epoch:
+        if rollback_count := invalidations.accepted_rollback_count:
             check_load_snapshot(invalidations, oid, tid)
         found: Loaded | None
         if (node := self.cluster.local_node) is not None and (found := node.load(oid, before)) is not None:
@@ -66,7 +66,9 @@ class Loader:
                 warm_start.record_load(oid)
             found = self.cache.load_before(oid, before)
             if found is None or oid in self.read_ahead.expected:
-                found = self._consult_read_ahead(oid, before, found) or self._fetch(oid, before, tid, epoch)
+                found = self._consult_read_ahead(oid, before, found) or self._fetch(
+                    oid, before, tid, rollback_count
+                )
                 if found is None:
                     return None
         # Return a plain tuple, because a ZEO server pickles it for clients that cannot import our classes.
@@ -93,14 +95,14 @@ class Loader:
             ahead.on_expected_hit(oid, cached[0], before)
         return cached
 
-    def _fetch(self, oid: bytes, before: bytes, tid: bytes, epoch: int) -> Loaded | None:
+    def _fetch(self, oid: bytes, before: bytes, tid: bytes, rollback_count: int) -> Loaded | None:
         """Load the revision from a replica, together with the objects that read-ahead chooses, and cache it."""
         ahead, siblings = self.read_ahead, None
         if reads_ahead := self.cluster.local_node is None and ahead.max_objects:
             if self.cache.is_outdated(oid, before):
                 ahead.refresh_outdated(oid, before)
             siblings = ahead.choose_siblings(oid, before)
-        fetched = self._fetch_guarded(oid, before, tid, () if siblings is None else siblings.oids, epoch)
+        fetched = self._fetch_guarded(oid, before, tid, () if siblings is None else siblings.oids, rollback_count)
         if fetched is None:
             return None
         record, as_of = fetched
@@ -111,7 +113,7 @@ class Loader:
         return data, serial, next_serial
 
     def _fetch_guarded(
-        self, oid: bytes, before: bytes, tid: bytes, siblings: Sequence[bytes], epoch: int
+        self, oid: bytes, before: bytes, tid: bytes, siblings: Sequence[bytes], rollback_count: int
     ) -> tuple[pb.Record, bytes] | None:
         """Like `_load_from_cluster`, with the guards of `guards.py` for the snapshot before `tid`.
 
@@ -119,7 +121,7 @@ class Loader:
         revision.
         """
         try:
-            record, as_of = self._load_from_cluster(oid, before, siblings, epoch)
+            record, as_of = self._load_from_cluster(oid, before, siblings, rollback_count)
         except RequestRefused:
             self._raise_if_deleted(oid)
             veto_zodb_commit(None)
@@ -127,7 +129,7 @@ class Loader:
         except BaseException as error:
             veto_zodb_commit(error)
             raise
-        if self.cluster.invalidations.accepted_epoch:  # a rollback may have overtaken the load
+        if self.cluster.invalidations.accepted_rollback_count:  # a rollback may have overtaken the load
             check_load_snapshot(self.cluster.invalidations, oid, tid)
         if record.serial:
             return record, as_of
@@ -139,7 +141,7 @@ class Loader:
         return None
 
     def _load_from_cluster(
-        self, oid: bytes, before: bytes, siblings: Sequence[bytes], epoch: int
+        self, oid: bytes, before: bytes, siblings: Sequence[bytes], rollback_count: int
     ) -> tuple[pb.Record, bytes]:
         """Fetch the latest revision before `before`, and if possible those of `siblings`.
 
@@ -150,7 +152,9 @@ class Loader:
         last = self.cluster.invalidations.last
         as_of = last if before == Z64 else _preceding(before)
         try:
-            return self.cluster.load(oid, before, as_of, self.cache.unchanged_since, siblings, epoch), as_of
+            return self.cluster.load(
+                oid, before, as_of, self.cache.unchanged_since, siblings, rollback_count
+            ), as_of
         except RequestRefused as refused:
             if refused.reason == pb.PACKED:
                 raise
@@ -162,7 +166,9 @@ class Loader:
             raise to_zodb_error(error) from error
         # The object may have been created later. Check with a replica that has applied `last`.
         with zodb_errors(oid, unless={pb.PACKED}):
-            return self.cluster.load(oid, before, last, self.cache.unchanged_since, epoch=epoch), last
+            return self.cluster.load(
+                oid, before, last, self.cache.unchanged_since, rollback_count=rollback_count
+            ), last
 
     def _clamp_tid(self, tid: bytes) -> tuple[bytes, bool]:
         """Limit `tid` to the tid just after `lastTransaction()`. Also return whether `tid` was lowered."""
@@ -225,7 +231,9 @@ class Loader:
         if found is not None:
             return found
         try:  # the object was created later, unless the node refuses the read because of a pack or a gap
-            self._load_from_cluster(oid, self._clamp_tid(before)[0], (), self.cluster.invalidations.accepted_epoch)
+            self._load_from_cluster(
+                oid, self._clamp_tid(before)[0], (), self.cluster.invalidations.accepted_rollback_count
+            )
         except RequestRefused:
             raise POSException.ReadConflictError("the requested revision was packed away", oid=oid) from None
         return None, Z64, None

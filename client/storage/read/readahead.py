@@ -80,12 +80,12 @@ def _unseen_references(data: bytes, seen: set[bytes]) -> Iterator[bytes]:
 
 
 class _ScanBuffer(NamedTuple):
-    """Records of one batch that bypass the cache. They are valid as of tid `as_of` in rollback epoch `epoch`.
+    """Records of one batch that bypass the cache. They are valid as of tid `as_of`, at `rollback_count`.
 
     `unused` holds the oids that the application has not loaded yet.
     """
 
-    epoch: int
+    rollback_count: int
     as_of: bytes
     records: dict[bytes, RevisionData]
     unused: set[bytes]
@@ -323,8 +323,10 @@ class ReadAhead:
 
         The result has the same form as that of `RecordCache.load_before`.
         """
-        for epoch, as_of, records, unused in self.scan_buffers:
-            if (found := records.get(oid)) is None or epoch != self._cluster.invalidations.accepted_epoch:
+        for rollback_count, as_of, records, unused in self.scan_buffers:
+            if (
+                found := records.get(oid)
+            ) is None or rollback_count != self._cluster.invalidations.accepted_rollback_count:
                 continue
             data, serial, later = found[0], found[1], found[2] or None
             if serial < before <= (later or before) and self._cache.is_still_valid(oid, serial, later, as_of):
@@ -498,7 +500,7 @@ class ReadAhead:
         self.expected.update(dict.fromkeys(batch.unused, batch))
         many.at_least = as_of = previous_tid(many.before)
         many.in_columns = True
-        epoch = self._cluster.invalidations.accepted_epoch
+        rollback_count = self._cluster.invalidations.accepted_rollback_count
         is_long = scan is not None and self._is_long(scan)
 
         def arrived(event: pb.Event | None) -> None:
@@ -509,7 +511,7 @@ class ReadAhead:
             if is_long and len(held := self._cache.filter_cached(records.keys())) < _CACHED_PER_BATCH / 2:
                 first = list(islice(filterfalse(held.__contains__, records), _CACHED_PER_BATCH))
                 buffered, records = records, {oid: records.pop(oid) for oid in first}
-                self._add_scan_buffer(_ScanBuffer(epoch, as_of, buffered, set(buffered)))
+                self._add_scan_buffer(_ScanBuffer(rollback_count, as_of, buffered, set(buffered)))
             received = store_in_cache(self._cache, records, as_of)
             self._completed.append((batch, received, buffered, sum(map(len, received.values()))))
             batch.arriving = False
@@ -523,8 +525,8 @@ class ReadAhead:
 
         With many concurrent scans, those records are still needed.
         """
-        for epoch, as_of, records, unused in self.scan_buffers[_MAX_SCAN_BUFFERS - 1 :]:
-            if epoch == self._cluster.invalidations.accepted_epoch:
+        for rollback_count, as_of, records, unused in self.scan_buffers[_MAX_SCAN_BUFFERS - 1 :]:
+            if rollback_count == self._cluster.invalidations.accepted_rollback_count:
                 store_in_cache(self._cache, {oid: records[oid] for oid in unused.copy()}, as_of)
         self.scan_buffers = (new, *self.scan_buffers[: _MAX_SCAN_BUFFERS - 1])
 

@@ -122,7 +122,7 @@ def test_a_commit_survives_a_failover_to_an_older_leader(site, monkeypatch, mome
     if moment == "after the commit":  # as if the response had been lost
         site.fail_over()
         vote = finished[0]
-        unknown = CommitOutcomeUnknown("mock", vote.transaction_id, vote._body, vote.active.epoch)
+        unknown = CommitOutcomeUnknown("mock", vote.transaction_id, vote._body, vote.active.rollback_count)
         unknown._participants = [each._replace(voted_at="") for each in vote._joint_participants]
         assert vote.storage.commit_outcome(unknown) == vote.storage.lastTransaction()
     assert counter() == 1 + merges

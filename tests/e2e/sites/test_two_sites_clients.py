@@ -99,7 +99,7 @@ def test_transactions_span_a_switchover_and_a_switchback(sites: Sites, tmp_path:
         oids += [each._p_oid for each in made]
         assert site.status(0).last_tid == db.lastTransaction()
     assert len(set(oids)) == len(oids)
-    assert db.storage.cluster.invalidations.epoch == 0, "the cache must not be dropped"
+    assert db.storage.cluster.invalidations.rollback_count == 0, "the cache must not be dropped"
 
 
 def test_write_waits_while_neither_site_is_primary(sites: Sites) -> None:
@@ -234,7 +234,7 @@ def test_transaction_that_saw_lost_data_cannot_load_or_commit(
     root["orders"]["first"] = root["ann"]
     root["unread"]._p_deactivate()
     sites.force()
-    wait_for(lambda: db.storage.cluster.invalidations.epoch == 1, "the client to switch sites")
+    wait_for(lambda: db.storage.cluster.invalidations.rollback_count == 1, "the client to switch sites")
     early = timestamp_tid(timestamp)
     with closing(ClientStorage(sites.second.addresses)) as other:
         other.tpc_begin(restored := TransactionMetaData(), early)
@@ -264,7 +264,7 @@ def test_no_oid_is_allocated_twice_across_a_forced_failover(sites: Sites, wait_f
     wait_for(lambda: storage.cluster.site.role.following, "the client to learn that its site is a secondary")
     replicas._watcher = watcher
     run_in_loop(switch_site)
-    wait_for(lambda: storage.cluster.invalidations.epoch == 1, "the client to drop its oids")
+    wait_for(lambda: storage.cluster.invalidations.rollback_count == 1, "the client to drop its oids")
     oids += [storage.new_oid() for _ in range(100)]
     assert len(set(oids)) == len(oids)
 
@@ -312,10 +312,10 @@ def test_clients_switch_back_to_a_site_that_is_promoted_again(sites: Sites, wait
     sites.replicate()
     sites.force()
     fence_old_primary(sites.first_cluster, sites.second_cluster, get_site_role(sites.second_cluster))
-    wait_for(lambda: storage.cluster.invalidations.epoch == 1, "the client to switch sites")
+    wait_for(lambda: storage.cluster.invalidations.rollback_count == 1, "the client to switch sites")
     commit(storage, {z64: (serial, b"2")})
     force_promote(sites.first_cluster)
-    wait_for(lambda: storage.cluster.invalidations.epoch == 2, "the client to switch back")
+    wait_for(lambda: storage.cluster.invalidations.rollback_count == 2, "the client to switch back")
     assert storage.load(z64) == (b"1", serial)
 
 
@@ -330,7 +330,7 @@ def test_outcome_of_a_commit_whose_response_was_lost_with_its_site(
 
     def lose_response(identity: bytes, body: bytes, **options: Any) -> bytes:
         real_commit(identity, body, **options)
-        raise CommitOutcomeUnknown("the answer was lost", identity, body, options["epoch"])
+        raise CommitOutcomeUnknown("the answer was lost", identity, body, options["rollback_count"])
 
     with monkeypatch.context() as patched, pytest.raises(CommitOutcomeUnknown) as unknown:
         patched.setattr(storage.cluster, "commit", lose_response)

@@ -59,7 +59,7 @@ def finishes_calls_from_before_a_rollback() -> AbstractContextManager[object]:
         mock.patch.object(
             Replicas,
             "launch",
-            lambda self, flow, result, epoch=None, step=None: launch(self, flow, result, None, step),
+            lambda self, flow, result, rollback_count=None, step=None: launch(self, flow, result, None, step),
         )
     )
     return stack

@@ -104,7 +104,7 @@ def hides_a_failover_from_transactions() -> AbstractContextManager[object]:
 
     def in_the_same_era(self: InvalidationQueue, tid: bytes, how: Discontinuity) -> None:
         broken(self, tid, how)
-        self.epoch = self.accepted_epoch = 0
+        self.rollback_count = self.accepted_rollback_count = 0
 
     return mock.patch.object(InvalidationQueue, "_deliver_discontinuity", in_the_same_era)
 

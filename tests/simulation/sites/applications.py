@@ -72,7 +72,7 @@ class Application:
         self._pause = self._rng.choice((0.1, 0.3))
         self._storage: ClientStorage | None = None
         self.seen = oracle.states[Z64]  # the latest snapshot
-        self._epoch = 0  # the rollback epoch of that snapshot
+        self._rollback_count = 0  # the rollback count of that snapshot
         self._visited: list[str] = []  # the sites used so far, in order
 
     def run(self, should_continue: Callable[[], bool]) -> None:
@@ -101,16 +101,16 @@ class Application:
         self._check_site(storage.cluster.cluster_id[0])
         storage.lastTransaction()
         storage.sync()
-        tid, epoch = storage.lastTransaction(), storage.cluster.invalidations.epoch
+        tid, rollback_count = storage.lastTransaction(), storage.cluster.invalidations.rollback_count
         db_state = self._oracle.states.get(tid)
         if db_state is None:
             raise Violation(f"{self._name} is at {tid.hex()}, which nobody has committed")
-        if epoch == self._epoch and not db_state.descends_from(self.seen):
+        if rollback_count == self._rollback_count and not db_state.descends_from(self.seen):
             raise Violation(
                 f"{self._name} went from {self.seen.tid.hex()} to {tid.hex()} without reporting a rollback"
             )
-        self._results.counts["rollbacks"] += epoch - self._epoch
-        self._epoch, self.seen = epoch, db_state
+        self._results.counts["rollbacks"] += rollback_count - self._rollback_count
+        self._rollback_count, self.seen = rollback_count, db_state
         return db_state
 
     def _check_site(self, site: str) -> None:
@@ -135,7 +135,7 @@ class Application:
         except POSKeyError:
             found = b"", b"", None
         if found is None or not found[1]:
-            if storage.cluster.invalidations.accepted_epoch != self._epoch:
+            if storage.cluster.invalidations.accepted_rollback_count != self._rollback_count:
                 raise ReadConflictError("rolled back")
             if any(db_state.tid < each.packed for each in self._oracle.sites.values()):
                 raise ReadConflictError("packed")

@@ -23,19 +23,23 @@ def queue():
     return queue
 
 
-@pytest.mark.parametrize(("epoch", "stale"), [(0, [5, 7, 8, 9]), (1, [5, 7])])
-def test_a_discarded_tid_is_valid_again_once_the_new_timeline_has_reported_it(queue, epoch, stale):
+@pytest.mark.parametrize(("rollback_count", "stale"), [(0, [5, 7, 8, 9]), (1, [5, 7])])
+def test_a_discarded_tid_is_valid_again_once_the_new_timeline_has_reported_it(queue, rollback_count, stale):
     def list_stale(**options):
         return [tid for tid in range(13) if queue.is_stale(p64(tid), **options)]
 
     queue.record_rollback(p64(6), common=p64(4))
     for tid in (10, 11):
         queue.accept(p64(tid), [A])
-    queue.record_own_commit(p64(9), p64(8), epoch, [(p64(8), [A])])
+    queue.record_own_commit(p64(9), p64(8), rollback_count, [(p64(8), [A])])
     assert list_stale() == list(range(5, 11)), "the rollback has not been delivered yet"
     queue.last_transaction()
     assert list_stale() == stale and list_stale(is_older=lambda: True) == list(range(5, 11))
-    assert (queue.epoch, queue.accepted_epoch, queue.rollback_message) == (1, 1, invalidations.ROLLED_BACK_MESSAGE)
+    assert (queue.rollback_count, queue.accepted_rollback_count, queue.rollback_message) == (
+        1,
+        1,
+        invalidations.ROLLED_BACK_MESSAGE,
+    )
 
 
 def test_a_gap_ends_at_the_latest_pack_or_at_a_rollback(queue):

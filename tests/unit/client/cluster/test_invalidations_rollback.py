@@ -188,7 +188,7 @@ def test_concurrent_handshakes_cause_only_one_rollback() -> None:
         for stream in streams.values():
             stream.proceed.set()
         assert await streams["b:1"].requests.get() == tid_of(30)
-        assert (feed.accepted_epoch, feed.accepted) == (1, tid_of(30))
+        assert (feed.accepted_rollback_count, feed.accepted) == (1, tid_of(30))
         await asyncio.gather(*replicas.stop())
 
     asyncio.run(asyncio.wait_for(run(), 20.0))
@@ -277,7 +277,7 @@ def test_client_stays_with_a_node_that_has_its_transactions() -> None:
         streams["b:1"].proceed.set()
         while not replicas.refused:
             await updates.get()
-        assert (list(replicas.refused), feed.accepted_epoch, feed.accepted) == (["b:1"], 0, tid_of(20))
+        assert (list(replicas.refused), feed.accepted_rollback_count, feed.accepted) == (["b:1"], 0, tid_of(20))
         await asyncio.gather(*replicas.stop())
 
     asyncio.run(asyncio.wait_for(run(), 20.0))
@@ -343,7 +343,7 @@ def test_restored_state_may_predate_the_timeline_id(theirs: str, followed: bool)
         stream.proceed.set()
         while not (replicas.table.connected() or replicas.refused):
             await updates.get()
-        assert (bool(replicas.table.connected()), feed.accepted_epoch) == (followed, int(followed))
+        assert (bool(replicas.table.connected()), feed.accepted_rollback_count) == (followed, int(followed))
         await asyncio.gather(*replicas.stop())
 
     asyncio.run(asyncio.wait_for(run(), 20.0))
@@ -372,8 +372,8 @@ def test_an_old_snapshot_is_stale_although_its_tid_was_reused(mock_cluster: Fake
             connection.root()["n"] = 2
 
 
-@pytest.mark.parametrize(("common", "epoch"), [(b"", 1), (tid_of(20), 0)], ids=["older node", "proven"])
-def test_a_pack_past_the_last_seen_tid_needs_a_proof(common: bytes, epoch: int) -> None:
+@pytest.mark.parametrize(("common", "rollbacks"), [(b"", 1), (tid_of(20), 0)], ids=["older node", "proven"])
+def test_a_pack_past_the_last_seen_tid_needs_a_proof(common: bytes, rollbacks: int) -> None:
     async def run() -> None:
         feed = InvalidationQueue()
         replicas = client_of({"a:1": (stream := FakeNodeStream(1))}, feed)
@@ -384,7 +384,7 @@ def test_a_pack_past_the_last_seen_tid_needs_a_proof(common: bytes, epoch: int) 
         welcome = pb.Welcome(protocol_version=1, cluster_id="id", last_tid=tid_of(30), packed=tid_of(30))
         welcome.common_tid = common
         replicas.on_connected(replicas.connections["a:1"], welcome)
-        assert (feed.accepted_epoch, feed.is_stale(tid_of(20))) == (epoch, bool(epoch))
+        assert (feed.accepted_rollback_count, feed.is_stale(tid_of(20))) == (rollbacks, bool(rollbacks))
         await asyncio.gather(*replicas.stop())
 
     asyncio.run(asyncio.wait_for(run(), 20.0))
@@ -416,5 +416,5 @@ def test_an_own_commit_can_reuse_the_last_discarded_tid(feed) -> None:
     queue.record_rollback(tid_of(10))
     queue.last_transaction()
     assert queue.is_stale(tid_of(11))
-    queue.record_own_commit(tid_of(11), tid_of(10), queue.epoch)
+    queue.record_own_commit(tid_of(11), tid_of(10), queue.rollback_count)
     assert not queue.is_stale(tid_of(11))

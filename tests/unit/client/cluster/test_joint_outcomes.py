@@ -19,7 +19,7 @@ BODY = pb.Transaction(snapshot=SNAPSHOT).SerializeToString()
 @pytest.fixture
 def unknown():
     """The unknown outcome of a joint commit in two mock clusters."""
-    clusters = [Mock(invalidations=Mock(accepted_epoch=0)) for _ in range(2)]
+    clusters = [Mock(invalidations=Mock(accepted_rollback_count=0)) for _ in range(2)]
     participants = [Participant(each, bytes([at]) * 16, BODY, "a:1", 0) for at, each in enumerate(clusters)]
     return joint.unknown_outcome(participants, ClientDisconnected("no leader"))
 
@@ -43,7 +43,7 @@ def test_a_joint_commit_is_sent_again_as_a_whole(unknown, monkeypatch, failing):
 
 def test_after_a_rollback_a_joint_commit_is_only_looked_up(unknown):
     first, second = unknown._participants
-    second.cluster.invalidations.accepted_epoch = 1
+    second.cluster.invalidations.accepted_rollback_count = 1
     assert joint.resolve_joint_outcome(unknown, 1) is second.cluster.resolve_outcome.return_value
     (query,) = second.cluster.resolve_outcome.call_args.args
     assert (query.transaction_id, query.era) == (second.transaction_id, 0)

@@ -52,7 +52,9 @@ def conflict(oid=ONE, **fields):
 def make_storage():
     cluster = Mock(local_node=None, tracing=None, is_closed=False, addresses=["local"], wait_timeout=30)
     cluster.limits = pb.Welcome(level=PARTS_LEVEL, host_id="host")
-    cluster.invalidations = Mock(epoch=0, accepted_epoch=0, latest=BASE, opened_at=ONE, held=None)
+    cluster.invalidations = Mock(
+        rollback_count=0, accepted_rollback_count=0, latest=BASE, opened_at=ONE, held=None
+    )
     cluster.invalidations.finish.side_effect = lambda tid, callback, timeout: callback(tid)
     cluster.call_leader.return_value, cluster.commit.return_value = vote_reply(), TID
     cluster.read.return_value = pb.Event(record={"data": b"loaded"})
@@ -318,7 +320,7 @@ def test_a_body_is_rebuilt_only_if_that_can_help(
         assert active.blobs.discard_uploads.call_count == (attempts - 1 if raised is UploadExpired else 0)
         assert not active.blobs.keep_uploads.called
     if attempts > 1 and phase == "commit":
-        assert send.call_args == call(ANY, active.build_body(), voted_at="", epoch=0, ticket=0)
+        assert send.call_args == call(ANY, active.build_body(), voted_at="", rollback_count=0, ticket=0)
     if attempts > 1 and phase == "joint commit":
         assert [each[2:4] for each in send.call_args.args[0]] == [(ANY, ""), (active.build_body(), "")]
 
@@ -342,7 +344,7 @@ def test_only_plain_revisions_are_voted_directly_on_an_in_process_node(obstacle)
     active, cluster = begin()
     cluster.local_node, cluster.tracing = Mock(), cluster if obstacle == "tracing" else None
     cluster.local_node.vote.return_value = obstacle != "refusal"
-    cluster.invalidations.accepted_epoch = int(obstacle == "rollback")
+    cluster.invalidations.accepted_rollback_count = int(obstacle == "rollback")
     active.message.status = b"xx" if obstacle == "status" else b" "
     fields = {"deletion": {"no_data": True}, "undo": {"data_tid": BASE}, "blob": {"blob": pb.Blob()}}
     active._put(Record(ONE, BASE, **fields.get(obstacle, {})))

@@ -231,7 +231,7 @@ def test_a_rollback_fails_a_read_that_is_about_to_be_sent(site, read, step, wait
         def roll_back_first(*arguments):
             monkeypatch.setattr(cluster, step, original)
             site.roll_back("rollback")
-            wait_for(lambda: cluster.invalidations.accepted_epoch, "the client to notice the rollback")
+            wait_for(lambda: cluster.invalidations.accepted_rollback_count, "the client to notice the rollback")
             return original(*arguments) if step == "load" else None
 
         monkeypatch.setattr(cluster, step, roll_back_first)

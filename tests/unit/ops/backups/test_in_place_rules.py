@@ -207,7 +207,7 @@ def test_a_plan_must_fit_into_one_transaction(plan, excess):
 @pytest.mark.parametrize(
     ("change", "expected"),
     [
-        (lambda target: setattr(target.invalidations, "accepted_epoch", 2), PlanOutdated),
+        (lambda target: setattr(target.invalidations, "accepted_rollback_count", 2), PlanOutdated),
         (lambda target: setattr(target.read().current, "pack_version", b"second"), PlanOutdated),
         (lambda target: setattr(target.read, "side_effect", refuse(pb.PACKED)), PlanOutdated),
         (lambda target: setattr(target.read, "side_effect", refuse(pb.INVALID)), RequestRefused),

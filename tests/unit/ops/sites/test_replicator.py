@@ -196,7 +196,7 @@ def test_nothing_is_copied_from_a_source_that_was_rolled_back_since_its_check(op
     follower = Replicator(opened("site"), secondary := opened("here"), "there:1")
     follower.begin()
     commit(storage, {z64: (z64, b"root")})
-    follower._source._rollback_epoch -= 1  # mocks a check from before a rollback
+    follower._source._rollback_count -= 1  # mocks a check from before a rollback
     with pytest.raises(SiteRoleRefused, match="rolled back"):
         follower.catch_up()
     assert secondary.read_point() == Z64
