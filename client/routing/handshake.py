@@ -40,7 +40,8 @@ class ClientState(NamedTuple):
         accepted: The same without the client's own commits, so the tid at which a stream must continue.
         gap_end: The end of the latest gap in the client's invalidations.
         other_tids: The latest applied tid of each other connected node.
-        unconfirmed_ids: The ids of the other connected nodes that are unconfirmed. See `MemberReport`.
+        unconfirmed_ids: The ids of the other connected nodes that cannot confirm `latest`: they do not have it,
+            know no leader, or are unconfirmed. See `MemberReport`.
         is_leader_connected: The leader is one of the other connected nodes.
         has_pending_addresses: Some other address has neither connected nor failed yet.
     """
@@ -131,7 +132,7 @@ def compare_timelines(client: ClientState, welcome: pb.Welcome) -> Timeline:
 
 
 def _has_outvoted_others(client: ClientState, leader: pb.Leader) -> bool:
-    """Return whether the sender of `leader` is confirmed, and all other connected nodes are unconfirmed members.
+    """Return whether the sender of `leader` is confirmed, and all other connected nodes are members that are not.
 
     The unconfirmed members may be cut off, and never learn that they have diverged. A node on an old copy of a
     smaller cluster can be confirmed too, but does not list the other nodes as members.

@@ -272,6 +272,8 @@ class _LeaderCall:
         else:
             self._request = self._make_retry()
             left = max(0.0, self._deadline - self._clock())
+        if self._request.kind in ("vote", "commit"):
+            self._context.set_last_seen(self._request.message.last_seen)
         self._series = None
         if self._request.blobs and not target.accepts(self._request.blobs):
             self._series = self._plan_uploads(self._request)

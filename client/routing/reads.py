@@ -126,7 +126,11 @@ def read_flow(
     step = progress.choose_step()
     while True:
         outcome = yield step
-        if type(outcome) is Response and (not outcome.event.HasField("failure") or progress.is_final(outcome)):
+        if type(outcome) is Response and (
+            progress.is_final(outcome)
+            if outcome.event.HasField("failure")
+            else not (progress.lagging_tids and progress.is_from_other_history(outcome))
+        ):
             return outcome.event
         step = progress.on_input(outcome)
 
@@ -161,6 +165,8 @@ class _Read:
         self._leader_first = leader_first
         self._lagging = lagging
         self._known_leader = context.table.term, context.table.leader_id
+        #: The lower `at_least` that each lagging replica was sent, by address.
+        self.lagging_tids: dict[str, bytes] = {}
         self._tried: set[str] = set()  # in this round
         self._outstanding: set[str] = set()
         self._busy_until: dict[str, float] = {}  # when each busy replica may be retried
@@ -194,7 +200,10 @@ class _Read:
         self._state, self._target, self._has_sent = ASKING, target, True
         self._tried.add(target.address)
         self._outstanding.add(target.address)
-        request = call if self._lagging is None or target.applied_tid >= at_least else self._lagging(call)
+        request = call
+        if self._lagging is not None and target.applied_tid < at_least:
+            request = self._lagging(call)
+            self.lagging_tids[target.address] = request.message.at_least
         delay = table.hedge_delay(target, 0 if is_load else estimate_response_bytes(call))
         self._until = now + (delay if delay < left else left)
         send = new_tuple(Send, (target.address, request, self._narrowings))
@@ -221,6 +230,17 @@ class _Read:
         reason = rejection.event.failure.reason
         is_repeated_error = reason == pb.INTERNAL and rejection.address in self._had_internal_error
         return is_repeated_error or reason not in READ_RETRY_REASONS
+
+    def is_from_other_history(self, response: Response) -> bool:
+        """Return whether a lagging replica has sent a revision from a period in which the object did not change.
+
+        That replica has diverged. Its stream does not show that until it passes the client's last transaction.
+        """
+        return (
+            self.lagging_tids.get(response.address, self._at_least)
+            < response.event.record.serial
+            <= self._at_least
+        )
 
     def on_input(self, outcome: FlowInput) -> Step:
         """Handle an input that does not end the flow."""

@@ -300,6 +300,8 @@ class Context(NamedTuple):
         disk_full_timeout: The maximum seconds that a call waits for free disk space.
         has_other_site: True if the client is configured with a second site. While its own site rejects writes, a
             write then waits for the other site to be promoted.
+        set_last_seen: Fills in the `last_seen` of a Vote or Commit. Call it before each attempt, and then check
+            that no rollback has happened since the transaction began.
     """
 
     table: ReplicaTable
@@ -309,6 +311,7 @@ class Context(NamedTuple):
     count_rejection: Callable[[int], None] = lambda reason: None
     disk_full_timeout: float = math.inf
     has_other_site: bool = False
+    set_last_seen: Callable[[pb.LastSeen], None] = lambda message: None
 
 
 class Backoff:

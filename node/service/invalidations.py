@@ -26,6 +26,7 @@ from typing import cast
 from raftstorage.node.engine.types import OidSequence, TransactionChanges
 from raftstorage.node.service.session import ClientSession, LargeInvalidation
 from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.epochs import Epoch
 
 #: The interval between batches. It leaves a margin below the documented delay of 50 ms.
 BATCH_SECONDS = 0.045
@@ -80,10 +81,10 @@ class InvalidationLog:
         if not self._sessions:
             self._clear()
 
-    def append(self, changes: Sequence[TransactionChanges], epoch: bytes = b"") -> None:
+    def append(self, changes: Sequence[TransactionChanges], epoch: Epoch) -> None:
         """Add newly applied transactions. Only in-process sessions receive them immediately.
 
-        `epoch` is the id of the last transaction's epoch. Messages always end with the last entry of the log.
+        `epoch` is the last transaction's epoch. Messages always end with the last entry of the log.
         """
         for tid, oids in changes:
             if not isinstance(oids, tuple):
@@ -93,13 +94,19 @@ class InvalidationLog:
                 if session.after_tid < tid:
                     invalidate(tid, oids)
             if self._sessions:
-                message = pb.Invalidations(epoch=epoch if tid == changes[-1][0] else b"")
+                message = pb.Invalidations()
+                if tid == changes[-1][0]:
+                    message.epoch, message.epoch_start = epoch.id, epoch.tid
                 message.transactions.add(tid=tid, oids=oids)
                 entry = message.SerializeToString()
                 self._tids.append(tid)
                 self._entries.append(entry)
                 self._pending_bytes += len(entry)
                 self._messages.clear()
+
+    def has_transaction(self, tid: bytes) -> bool:
+        """Return whether `tid` is among the recent transactions that the log still holds."""
+        return (position := bisect_right(self._tids, tid)) > 0 and self._tids[position - 1] == tid
 
     def publish(self, *, is_leader: bool) -> None:
         """Send the new entries to the clients that are using this node, and schedule a batch for the others.
@@ -186,17 +193,18 @@ class InvalidationLog:
 
 
 def queue_missed_invalidations(
-    changes: Sequence[TransactionChanges], session: ClientSession, epoch: bytes
+    changes: Sequence[TransactionChanges], session: ClientSession, epoch: Epoch
 ) -> None:
     """Queue invalidations from the engine for a session that is not live yet.
 
-    `changes` must be in tid order, and `epoch` is the id of the last one's epoch.
+    `changes` must be in tid order, and `epoch` is the last one's epoch.
     """
     for is_small, group in groupby(changes, lambda change: isinstance(change[1], tuple)):
         if is_small:
-            transactions = [pb.Invalidation(tid=tid, oids=oids) for tid, oids in group]
-            known = epoch if transactions[-1].tid == changes[-1][0] else b""
-            session.put(pb.Event(invalidations=pb.Invalidations(transactions=transactions, epoch=known)))
+            message = pb.Invalidations(transactions=[pb.Invalidation(tid=tid, oids=oids) for tid, oids in group])
+            if message.transactions[-1].tid == changes[-1][0]:
+                message.epoch, message.epoch_start = epoch.id, epoch.tid
+            session.put(pb.Event(invalidations=message))
         else:
             for tid, oids in group:
                 session.put_large_invalidation(LargeInvalidation(tid, cast("OidSequence", oids)))

@@ -149,12 +149,12 @@ REQUESTS: Mapping[str, RequestType[Components]] = {
         lambda node: node.writes.discard_uploads, validation.check_discard_uploads, _aborted
     ),
     "vote": RequestType(
-        lambda node: node.writes.begin, validation.check_transaction_id, not_leader,
+        lambda node: node.writes.begin, validation.check_commit, not_leader,
         commits=True, writes=True, payload_fields=("transaction", "blob_data"), allows_direct=True,
         record_metrics=count_vote,
     ),
     "commit": RequestType(
-        lambda node: node.writes.begin, validation.check_transaction_id, not_leader,
+        lambda node: node.writes.begin, validation.check_commit, not_leader,
         commits=True, writes=True, payload_fields=("transaction", "blob_data"), allows_direct=True,
         record_metrics=count_commit,
     ),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -10,6 +11,7 @@ import grpc
 from raftstorage.node.engine.engine import Engine
 from raftstorage.node.replica.database import DatabaseDriver
 from raftstorage.node.replica.driver import LeadershipLost
+from raftstorage.node.service.responses import Responder
 from raftstorage.node.service.session import ClientSession
 from raftstorage.proto.epochs import UNRECORDED, Epoch
 from raftstorage.proto.tids import Z64
@@ -40,11 +42,13 @@ def find_epoch(engine: Engine, tid: bytes) -> Epoch:
 class RollbackDetector:
     """Checks that the last tid that each client has seen still exists. Use it from the event loop.
 
-    Call `on_applied` before sending invalidations for the applied entries.
+    Call `on_applied` before sending invalidations for the applied entries. `is_recent` returns True for the tids
+    that are known to exist without reading the store.
     """
 
-    def __init__(self, driver: DatabaseDriver) -> None:
+    def __init__(self, driver: DatabaseDriver, is_recent: Callable[[bytes], bool]) -> None:
         self._driver = driver
+        self._is_recent = is_recent
         #: For each session, the state that its client has seen and that this node does not have yet but may still
         #: receive.
         self.unverified: dict[ClientSession, SeenState] = {}
@@ -69,20 +73,37 @@ class RollbackDetector:
     def find_common_tid(self, seen: SeenState) -> bytes:
         """Return the latest tid up to which this node is proven to have the client's history, or else b""."""
         engine = self._driver.engine
-        position = engine.epochs.position
         if not self._is_missing(seen) and (
             seen.tid <= Z64
             or seen.tid >= engine.packed_tid
-            or any(each.tid == seen.tid for each in position.epochs)
+            or any(each.tid == seen.tid for each in engine.epochs.history)
             or UNRECORDED != seen.epoch == find_epoch(engine, seen.tid).id
             or self._has_transaction(seen.tid)  # a pack keeps a transaction that has a current record
         ):
             return seen.tid
+        position = engine.epochs.position
         ends = [*(each.tid for each in position.epochs[1:]), position.last_tid]
         for epoch, end in zip(position.epochs, ends, strict=False):
             if UNRECORDED != seen.epoch == epoch.id and end < seen.tid:
                 return end
         return b""
+
+    def check_commit(self, responder: Responder) -> bool:
+        """Return whether this leader has the history on which a Vote or Commit is based. If not, end the session.
+
+        The client may have taken transactions from a diverged node since its handshake.
+        """
+        session, last = responder.session, responder.request.last_seen
+        seen = SeenState(last.tid, last.epoch, last.epoch_tid)
+        # A handshake may accept a tid whose proof a pack has removed. The next handshake would do the same.
+        if self.find_common_tid(seen) == seen.tid or (
+            seen.tid == session.first_tid and not self._is_missing(seen)
+        ):
+            return True
+        responder.respond_not_leader()  # so that the client knows that the request had no effect
+        self.unverified[session] = seen
+        self._verify(session)
+        return False
 
     def on_applied(self) -> None:
         """For each session whose last seen tid this node has now reached, check that the transaction exists."""
@@ -131,5 +152,7 @@ class RollbackDetector:
         return tid > max(engine.packed_tid, Z64) and not self._has_transaction(tid)
 
     def _has_transaction(self, tid: bytes) -> bool:
+        if tid == self._driver.engine.last_tid or self._is_recent(tid):
+            return True
         heads, _ = self._driver.engine.scanner.transaction_log((int.from_bytes(tid) + 1).to_bytes(8), 1)
         return [head.tid for head in heads] == [tid]

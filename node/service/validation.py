@@ -143,6 +143,10 @@ def check_transaction_id(request: pb.Vote | pb.Commit | pb.Finish | pb.Abort | p
     return None if size == 16 else invalid(f"a transaction id must have 16 bytes, not {size}")
 
 
+def check_commit(request: pb.Vote | pb.Commit) -> pb.Failure | None:
+    return check_transaction_id(request) or _check_tids(request.last_seen.tid)
+
+
 def check_discard_uploads(request: pb.DiscardUploads) -> pb.Failure | None:
     if len(request.upload_ids) > MAX_DISCARDED_UPLOADS or any(len(each) != 16 for each in request.upload_ids):
         return invalid(f"a request can discard at most {MAX_DISCARDED_UPLOADS} uploads, with ids of 16 bytes")

@@ -1,12 +1,14 @@
-"""Mutants of the leader's treatment of a node whose disk was rolled back."""
+"""Mutants that show when the disks of one node, or of all nodes but one, are rolled back."""
 
 from __future__ import annotations
 
 from contextlib import AbstractContextManager
 from unittest import mock
 
+from raftstorage.client.cluster.streams.replicas import Replicas
 from raftstorage.node.raft.core import RaftCore
 from raftstorage.node.raft.tracker import PeerProgress
+from raftstorage.node.service.rollback_detection import RollbackDetector
 
 
 def trusts_acknowledgements_of_earlier_links() -> AbstractContextManager[object]:
@@ -18,4 +20,17 @@ def calls_a_reverted_node_healthy() -> AbstractContextManager[object]:
     return mock.patch.object(PeerProgress, "forget_match", lambda self, commit_index: original(self, 0))
 
 
-REVERT_MUTANTS = [trusts_acknowledgements_of_earlier_links, calls_a_reverted_node_healthy]
+def checks_no_history_at_a_vote() -> AbstractContextManager[object]:
+    return mock.patch.object(RollbackDetector, "check_commit", lambda self, responder: True)
+
+
+def lets_a_stream_skip_the_last_transaction() -> AbstractContextManager[object]:
+    return mock.patch.object(Replicas, "_check_stream", lambda self, replica, message: None)
+
+
+REVERT_MUTANTS = [
+    trusts_acknowledgements_of_earlier_links,
+    calls_a_reverted_node_healthy,
+    checks_no_history_at_a_vote,
+    lets_a_stream_skip_the_last_transaction,
+]

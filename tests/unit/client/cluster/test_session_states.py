@@ -151,6 +151,7 @@ def test_a_handshake_resets_the_state_of_the_previous_stream(net):
         1,
         connected=True,
         applied_tid=b"87654321",
+        stream_tid=b"12345678",
         direct_calls={"load_before", "vote", "finish"},
         report=MemberReport(1, term=2),
     )

@@ -11,12 +11,14 @@ from raftstorage.node.service.invalidations import IDLE_AFTER_MESSAGES, Invalida
 from raftstorage.node.service.session import ClientSession
 from raftstorage.node.service.settings import ServiceSettings
 from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.epochs import UNRECORDED, Epoch
 
 from tests.unit.node.service.harness import oid, run, world
 
 #: The last transaction that an idle client receives immediately. The first one is sent as a batch.
 LAST_IMMEDIATE = IDLE_AFTER_MESSAGES + 1
 NOTICE = "notice"
+NO_EPOCH = Epoch(UNRECORDED, b"", 0)
 
 
 @pytest.fixture(autouse=True)
@@ -35,7 +37,7 @@ def subscribe(log: InvalidationLog, *, can_catch_up: bool = True) -> ClientSessi
 def apply(log: InvalidationLog, first: int, last: int, *, is_leader: bool = True) -> None:
     """Apply and publish the transactions with these tids one by one."""
     for number in range(first, last + 1):
-        log.append([(oid(number), (oid(1),))])
+        log.append([(oid(number), (oid(1),))], NO_EPOCH)
         log.publish(is_leader=is_leader)
 
 
@@ -116,7 +118,7 @@ async def test_a_commit_response_includes_what_its_client_is_missing() -> None:
     assert received(session) == [[1], [2]]
     session.defers_invalidations = True
     apply(log, 3, 3)
-    log.append([(oid(4), (oid(1),)), (oid(5), (oid(1),))])
+    log.append([(oid(4), (oid(1),)), (oid(5), (oid(1),))], NO_EPOCH)
     session.defers_invalidations = False
     committed = pb.Committed(tid=oid(4), previous=oid(3))
     log.complete_response(session, committed, known=oid(2))
@@ -135,7 +137,7 @@ def test_the_stream_delivers_what_a_response_cannot_include(case: str) -> None:
         session = subscribe(log, can_catch_up=case != "earlier release")
         session.writes.items = int(case == "more commits")
         apply(log, 2, 2)
-        log.append([(oid(3), (oid(1),) * (2000 if case == "too large" else 1)), (oid(4), (oid(1),))])
+        log.append([(oid(3), (oid(1),) * (2000 if case == "too large" else 1)), (oid(4), (oid(1),))], NO_EPOCH)
         committed = pb.Committed(tid=oid(4), previous=b"" if case == "retry" else oid(3))
         log.complete_response(session, committed, known=oid(1 if case == "no longer in the log" else 2))
         assert not committed.invalidations

@@ -130,6 +130,6 @@ def test_the_epoch_history_decides_after_a_pack(seen, epoch, packed, is_rolled_b
     mock_driver.engine = engine = mock.Mock(last_tid=oid(40), packed_tid=oid(packed))
     engine.epochs.position, engine.epochs.history = Position(oid(40), 0, epochs), epochs
     engine.scanner.transaction_log.return_value = [pb.CommittedTransaction(tid=oid(16))], b""
-    detector, state = RollbackDetector(mock_driver), SeenState(oid(seen), epoch, oid(seen))
+    detector, state = RollbackDetector(mock_driver, lambda tid: False), SeenState(oid(seen), epoch, oid(seen))
     assert asyncio.run(detector.was_rolled_back(mock.Mock(), state)) == is_rolled_back
     assert detector.find_common_tid(state) == (b"" if common is None else oid(common))
