@@ -12,9 +12,11 @@ import grpc
 import pytest
 from raftstorage.node.raft.membership import Membership
 from raftstorage.node.replica.driver import LeadershipLost
+from raftstorage.node.service import invalidations
 from raftstorage.node.service.rollback_detection import RollbackDetector, SeenState
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.epochs import Epoch, Position
+from raftstorage.proto.tids import next_tid
 
 from tests.unit.node.service.harness import World, oid, run, world
 
@@ -133,3 +135,41 @@ def test_the_epoch_history_decides_after_a_pack(seen, epoch, packed, is_rolled_b
     detector, state = RollbackDetector(mock_driver, lambda tid: False), SeenState(oid(seen), epoch, oid(seen))
     assert asyncio.run(detector.was_rolled_back(mock.Mock(), state)) == is_rolled_back
     assert detector.find_common_tid(state) == (b"" if common is None else oid(common))
+
+
+@pytest.mark.parametrize("call", ["vote", "commit"])
+@pytest.mark.parametrize("seen", ["nothing", "earlier", "last", "between", "later", "malformed"])
+@run
+async def test_the_leader_checks_the_last_seen_tid_without_reading_recent_ones(call: str, seen: str) -> None:
+    async with world() as env:
+        client = env.connect()
+        await client.hello()
+        with mock.patch.object(invalidations, "BATCH_SECONDS", 3600.0):
+            _, first, last = [(await client.commit(number, number)).committed.tid for number in (1, 2, 3)]
+        tids = {"earlier": first, "last": last, "between": next_tid(first), "later": LATER, "malformed": bytes(9)}
+        request = {"transaction_id": b"n" * 16, "last_seen": {"tid": tids.get(seen, b"")}}
+        if seen in ("earlier", "last"):
+            env.driver.engine.scanner.transaction_log = mock.Mock(side_effect=AssertionError)
+        reason = (await client.ask(**{call: request})).failure.reason
+        assert reason == {"between": pb.NOT_LEADER, "later": pb.NOT_LEADER, "malformed": pb.INVALID}.get(seen, 0)
+        if reason == pb.NOT_LEADER:
+            assert await client.code() == grpc.StatusCode.UNAVAILABLE
+
+
+@run
+async def test_a_retry_gets_its_outcome_whatever_the_client_has_seen_since() -> None:
+    async with world() as env:
+        (tid,) = await committed(env, 1)
+        await (client := env.connect()).hello()
+        retry = pb.Commit(transaction_id=bytes([1]) * 16, last_seen={"tid": LATER})
+        assert (await client.ask(commit=retry)).committed.tid == tid
+
+
+@pytest.mark.parametrize(("first_tid", "is_accepted"), [(5, False), (15, True)])
+def test_a_tid_that_a_pack_has_removed_costs_one_handshake(first_tid: int, is_accepted: bool) -> None:
+    mock_driver = mock.Mock(engine=mock.Mock(last_tid=oid(40), packed_tid=oid(40)))
+    mock_driver.engine.epochs.position, mock_driver.engine.epochs.history = Position(oid(40)), ()
+    mock_driver.engine.scanner.transaction_log.return_value = [], b""
+    responder = mock.Mock(request=pb.Vote(last_seen={"tid": oid(15)}), session=mock.Mock(first_tid=oid(first_tid)))
+    assert RollbackDetector(mock_driver, lambda tid: False).check_commit(responder) is is_accepted
+    assert responder.session.end.called is not is_accepted
