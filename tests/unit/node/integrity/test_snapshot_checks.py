@@ -3,12 +3,14 @@
 import asyncio
 import errno
 from types import SimpleNamespace
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from raftstorage.node.engine.types import EngineAccessError, EngineError, EngineWriteError, TableCorrupt
+from raftstorage.node.integrity import snapshot_guard
 from raftstorage.node.integrity.checks import CheckFailed
-from raftstorage.node.integrity.snapshot_guard import IncomingGuard, OutgoingGuard
+from raftstorage.node.integrity.snapshot_guard import MIN_SEARCHES, IncomingGuard, OutgoingGuard
+from raftstorage.node.replica.snapshots import SnapshotPostponed
 from raftstorage.node.snapshots.receiver import FetchedSnapshot, Requirements
 from raftstorage.node.snapshots.types import SnapshotError
 
@@ -35,6 +37,7 @@ def node(monkeypatch):
 
     node = MockNode()
     node.now, node.times, node.checker.side_effect, node.installer.fetch.return_value = 0, [], check, FETCHED
+    node.statuses[2] = SimpleNamespace(needed_voters=set())
     monkeypatch.setattr("raftstorage.node.integrity.inspector.asyncio", SimpleNamespace(sleep=sleep))
     return node
 
@@ -52,6 +55,26 @@ def test_a_receiver_repeats_a_killed_check_but_not_the_transfer(node):
     assert choose(node) == FETCHED and node.installer.fetch.call_count == 1
     assert node.times == [0, 1, 3, 7, 15, 31, 63, 113, 163]
     assert not (node.marker.is_set or node.installer.discard.called or node.inspector.list_problems())
+
+
+@pytest.mark.parametrize("has_kept_database", [False, True])
+def test_a_voter_that_commits_need_takes_an_unchecked_snapshot_as_the_last_resort(
+    node, monkeypatch, has_kept_database
+):
+    async def search():
+        for _ in range(MIN_SEARCHES - 1):
+            with pytest.raises(SnapshotPostponed, match="killed"):
+                await guard.choose(offer)
+        return await guard.choose(offer)
+
+    monkeypatch.setattr(snapshot_guard, "checkpoint", AsyncMock())
+    monkeypatch.setattr(snapshot_guard, "remove_database", Mock())
+    monkeypatch.setattr(snapshot_guard, "move_durably", keep := Mock())
+    monkeypatch.setattr(node.disk, "is_directory", lambda path: has_kept_database)
+    node.installer.is_snapshot_needed, node.statuses[2].needed_voters = True, {1}
+    guard, offer = make_guard(node), SimpleNamespace(from_node=2, index=9)
+    assert asyncio.run(search()) == FETCHED
+    assert node.marker.is_set and node.now == 0 and keep.called is not has_kept_database
 
 
 def test_a_receiver_that_has_caught_up_discards_the_unchecked_snapshot(node):
