@@ -302,7 +302,8 @@ class SnapshotFetcher:
         if total > available:
             raise SnapshotTooLarge(
                 f"not enough disk space for the snapshot: it needs {total} bytes, but only "
-                f"{max(0, available)} are available in {self._directory}"
+                f"{max(0, available)} are available in {self._directory}. This size is remembered for an hour. "
+                "If the database has shrunk, restart this node to ask again"
             )
 
     def _report_progress(self, incoming: StagingArea, manifest: pb.SnapshotManifest) -> None:

@@ -15,7 +15,9 @@ def test_each_peer_is_asked_once_an_hour_until_its_snapshot_fits():
         for minute in range(150):
             asyncio.get_running_loop().time = lambda minute=minute: 60.0 * minute
             for peer, source in sources.items():
-                with pytest.raises(SnapshotTooLarge, match=f"needs {TOTAL} bytes"):
+                with pytest.raises(
+                    SnapshotTooLarge, match=f"needs {TOTAL} bytes.* remembered .* restart this node"
+                ):
                     await receiver.fetch(source, peer=peer)
                 assert len(source.requests) == 1 + minute // 60
         disk.free = TOTAL
