@@ -38,8 +38,9 @@ MAX_START_TIMES = 20
 MAX_TRACKED_DIRECTORIES = 1000
 #: The advice for a directory whose original is known to run.
 COPY_ADVICE = (
-    "keep the original, and do not start this copy as a member. To use the copy's data, see "
-    "docs/operations/clones.md"
+    "keep the original, and do not start this copy as a member. If this is the node's own volume, which was "
+    "detached by force, replace the node while the others have a majority. Without a majority, or to use a copy's "
+    "data, see docs/operations/clones.md"
 )
 #: Begins the advice for a directory that may be the original.
 FIND_COPY_ADVICE = (

@@ -99,6 +99,18 @@ def move_a_volume_from_a_silent_machine(machines):
     cluster.kill(other)  # commits now need the moved node
 
 
+def move_a_volume_that_was_detached_by_force(machines):
+    """Follow the manual's steps. A copy stands for the volume, so nothing may commit meanwhile."""
+    cluster, (moved, other) = machines.cluster, machines.followers
+    volume = machines.snapshot(moved)
+    expect_refusal(machines.start_copy(moved, volume), "detached by force")
+    cluster.kill(moved)
+    cluster.kill(other)  # commits now need the moved node
+    expect_refusal(machines.start_copy(moved, volume), "detached by force")
+    (volume / "starts").unlink()
+    machines.start_copy(moved, volume)
+
+
 def move_a_volume_after_a_stop(machines):
     moved, other = machines.followers
     machines.cluster.stop(moved)
@@ -132,6 +144,7 @@ OPERATIONS = [
     (3, revert_a_machine_that_has_restarted),
     (3, crash_and_restart_each_node),
     (3, move_a_volume_from_a_silent_machine),
+    (3, move_a_volume_that_was_detached_by_force),
     # Other files test these three in CI.
     pytest.param(3, move_a_volume_after_a_stop, marks=pytest.mark.thorough),
     pytest.param(3, change_all_addresses, marks=pytest.mark.thorough),
