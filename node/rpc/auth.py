@@ -78,6 +78,11 @@ class Caller:
         return bool(scopes_of(self.roles)) and not has_role(self.roles, "reader")
 
     @property
+    def has_scoped_writes(self) -> bool:
+        """Whether a tenant's rules apply to the caller's writes, even if it may read all databases."""
+        return bool(scopes_of(self.roles)) and not has_role(self.roles, "writer")
+
+    @property
     def log_fields(self) -> dict[str, str]:
         """The `extra` fields that attribute a logged change to this caller."""
         return {"by": self.name} if self.name else {}

@@ -6,12 +6,12 @@ batch in memory.
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from itertools import islice
 from typing import NamedTuple, final
 
 from raftstorage.node.rpc.limits import MAX_REQUEST_BYTES
-from raftstorage.node.service.requests import REQUESTS, UNKNOWN
+from raftstorage.node.service.requests import REQUESTS
 from raftstorage.node.service.validation import MAX_BATCH
 from raftstorage.node.transactions.errors import failure
 from raftstorage.proto import storage_pb2 as pb
@@ -40,9 +40,13 @@ class LazyRequests:
         return len(self._fields)
 
     def __iter__(self) -> Iterator[pb.Request | OversizedRequest]:
+        return self.parse(lambda name: False)
+
+    def parse(self, is_allowed: Callable[[str], bool]) -> Iterator[pb.Request | OversizedRequest]:
+        """Yield the requests. Only a kind that the caller `is_allowed` to send may exceed the default limit."""
         for number, value in self._fields:
             if number == pb.RequestBatch.REQUESTS_FIELD_NUMBER and isinstance(value, memoryview):
-                yield _check_size(value) or pb.Request.FromString(value)  # type: ignore[arg-type]
+                yield _check_size(value, is_allowed) or pb.Request.FromString(value)  # type: ignore[arg-type]
 
 
 class LargeBatch(NamedTuple):
@@ -59,7 +63,7 @@ def parse_batch(data: bytes) -> Batch:
     return pb.RequestBatch.FromString(data) if len(data) <= MAX_REQUEST_BYTES else LargeBatch(LazyRequests(data))
 
 
-def _check_size(request: memoryview) -> OversizedRequest | None:
+def _check_size(request: memoryview, is_allowed: Callable[[str], bool]) -> OversizedRequest | None:
     """Check a serialized Request against the limit of its kind. The handler limits the payload."""
     if len(request) <= MAX_REQUEST_BYTES:
         return None
@@ -72,7 +76,7 @@ def _check_size(request: memoryview) -> OversizedRequest | None:
             name = field.name
             fields = field.message_type.fields_by_name
             payload_bytes = sum(_field_size(value, fields[each].number) for each in REQUESTS[name].payload_fields)
-    size, limit = len(request) - payload_bytes, REQUESTS.get(name, UNKNOWN).max_bytes
+    size, limit = len(request) - payload_bytes, REQUESTS[name].max_bytes if is_allowed(name) else MAX_REQUEST_BYTES
     if size <= limit:
         return None
     return OversizedRequest(

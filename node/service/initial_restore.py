@@ -60,7 +60,7 @@ def check_initial_restore(
 ) -> pb.Failure | None:
     """Return a failure if a client must wait for the initial restore. Clients of all releases retry after it."""
     is_started = databases.catalog.initial_restore == pb.RESTORE_STARTED
-    is_restore = is_started and hello.name in RESTORE_CLIENTS and not caller.is_scoped
+    is_restore = is_started and hello.name in RESTORE_CLIENTS and not caller.has_scoped_writes
     if is_restore or not awaits_restore(databases, limits):
         return None
     return busy(AWAITS_RESTORE_MESSAGE)

@@ -15,6 +15,7 @@ from raftstorage.node.engine.engine import Engine
 from raftstorage.node.engine.time_budget import Lane, TimeBudget
 from raftstorage.node.pack.scheduler import PackScheduler
 from raftstorage.node.peers.clock import ClockReport
+from raftstorage.node.rpc.limits import MAX_TENANT_BUFFER_BYTES
 from raftstorage.node.service import validation
 from raftstorage.node.service.reads import handlers as find
 from raftstorage.node.service.reads.scheduler import Find, ReadBarriers, ReadScheduler
@@ -37,6 +38,7 @@ from raftstorage.node.transactions.errors import not_leader
 from raftstorage.node.transactions.reservations import ReservationQueue
 from raftstorage.proto import auth
 from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.transport.channels import MAX_MESSAGE_BYTES
 
 log = logging.getLogger(__name__)
 
@@ -58,6 +60,17 @@ class Components(NamedTuple):
 
 def _reads(find: Find) -> Callable[[Components], Handler]:
     return lambda node: node.reads.handler(find)
+
+
+def _large_reads(read: Callable[..., pb.Event | find.Steps]) -> Callable[[Components], Handler]:
+    """Like `_reads`, but pass the size of the largest response that the node can send to the caller."""
+
+    def build(node: Components) -> Handler:
+        limits = MAX_MESSAGE_BYTES, MAX_TENANT_BUFFER_BYTES
+        handlers = [node.reads.handler(partial(read, max_bytes=each)) for each in limits]
+        return lambda request, responder: handlers[responder.session.is_tenant](request, responder)
+
+    return build
 
 
 def _size(node: Components) -> Handler:
@@ -100,17 +113,20 @@ def _aborted() -> pb.Event:
 REQUESTS: Mapping[str, RequestType[Components]] = {
     "hello": RequestType(None, lambda _: validation.invalid("only the first request of a stream may be a Hello")),
     "load_before": RequestType(
-        _reads(find.load_before), validation.check_load_before, allows_direct=True, record_metrics=count_load
+        _large_reads(find.load_before), validation.check_load_before,
+        allows_direct=True, record_metrics=count_load,
     ),
-    "load_serial": RequestType(_reads(find.load_serial), validation.check_load_serial, record_metrics=count_load),
+    "load_serial": RequestType(
+        _large_reads(find.load_serial), validation.check_load_serial, record_metrics=count_load
+    ),
     "load_many": RequestType(_reads(find.load_many), validation.check_load_many),
     "report_loads": RequestType(lambda node: node.warm_list.handle_report, check_report_loads),
     "get_warm_list": RequestType(lambda node: node.warm_list.handle_get),
     "load_blob": RequestType(lambda node: node.tier.load_blob, validation.check_load_blob),
     "history": RequestType(_reads(find.history), validation.check_history),
-    "current_records": RequestType(_reads(find.current_records), validation.check_current_records),
+    "current_records": RequestType(_large_reads(find.current_records), validation.check_current_records),
     "read_transactions": RequestType(
-        _reads(find.read_transactions), validation.check_read_transactions, record_metrics=count_page
+        _large_reads(find.read_transactions), validation.check_read_transactions, record_metrics=count_page
     ),
     "transaction_log": RequestType(_reads(find.transaction_log), validation.check_transaction_log),
     "size": RequestType(_size),

@@ -199,6 +199,8 @@ class ClientSession:
         self._blob_pieces: deque[tuple[pb.Event, bytes]] = deque()
         self._deferred_blob_reads: deque[Callable[[], object]] = deque()
         self._bytes = 0
+        # The size of one queued response that is exempt from the queue's limit, because it is large by itself.
+        self._exempt_bytes = 0
         # Awaited by the writer task while the queue is empty.
         self._writer_wakeup: asyncio.Future[None] | None = None
         self._sending = False
@@ -249,7 +251,10 @@ class ClientSession:
         if self.closed or self.ended.done():
             return
         limits = self._limits
-        if self._queue and (len(self._queue) >= limits.queue_items or self._bytes + size > limits.queue_bytes):
+        if size > limits.queue_bytes // 2 and not self._exempt_bytes:
+            self._exempt_bytes = size
+        is_full = self._bytes + size - self._exempt_bytes > limits.queue_bytes
+        if self._queue and (is_full or len(self._queue) >= limits.queue_items):
             self.end(
                 grpc.StatusCode.RESOURCE_EXHAUSTED,
                 "the send queue overflowed because the client is not reading its responses",
@@ -271,6 +276,9 @@ class ClientSession:
         """End the session if the client has not completed the handshake."""
         if not self.handshake_done:
             self.end(grpc.StatusCode.DEADLINE_EXCEEDED, "timed out waiting for the client's Hello")
+
+    def may_send(self, call: str) -> bool:
+        return call in self.allowed
 
     def knows_snapshot(self, transaction: pb.Transaction) -> bool:
         """Return whether the client can say which state the transaction has read."""
@@ -389,6 +397,8 @@ class ClientSession:
                     self._bytes -= self._queue.popleft()[1]
                 break  # one piece is enough work for one loop iteration
             self._queue.popleft()
+            if own == self._exempt_bytes:
+                self._exempt_bytes = 0
             batch.events.add().CopyFrom(item)  # passing the event to the constructor would copy it three times
             events += 1
             size += own

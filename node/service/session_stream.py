@@ -11,7 +11,7 @@ import grpc
 from google.protobuf.message import DecodeError
 from raftstorage.node.monitoring.metrics import NodeMetrics
 from raftstorage.node.rpc.server import HELLO_TIMEOUT_SECONDS, wait_for_writer
-from raftstorage.node.service.batches import Batch, OversizedRequest
+from raftstorage.node.service.batches import Batch, LargeBatch, OversizedRequest
 from raftstorage.node.service.session import ClientSession
 from raftstorage.node.service.validation import MAX_BATCH
 from raftstorage.proto import storage_pb2 as pb
@@ -76,7 +76,7 @@ async def read_requests(
         if len(batch.requests) > MAX_BATCH:
             session.end(grpc.StatusCode.INVALID_ARGUMENT, f"a batch may contain at most {MAX_BATCH} requests")
             return
-        for request in batch.requests:
+        for request in batch.requests.parse(session.may_send) if type(batch) is LargeBatch else batch.requests:
             if type(request) is OversizedRequest:
                 metrics.refused["invalid"] += 1
                 await _reject_oversized(session, request)

@@ -37,7 +37,7 @@ _MAX_REMEMBERED_SIZES = 16
 
 def is_exempt(caller: Caller, *, restores: bool) -> bool:
     """Return whether a write may exceed the quota. A tenant is never exempt, even if it `restores`."""
-    return (restores and not caller.is_scoped) or bool(caller.name and has_role(caller.roles, "operator"))
+    return (restores and not caller.has_scoped_writes) or bool(caller.name and has_role(caller.roles, "operator"))
 
 
 class QuotaGuard:
@@ -76,7 +76,7 @@ class QuotaGuard:
 
         This limits what the leader spools. Other callers may be restoring, which only their last request shows.
         """
-        if not caller.is_scoped or self._coordinator.is_in_progress(transaction_id):
+        if not caller.has_scoped_writes or self._coordinator.is_in_progress(transaction_id):
             return None
         return self._check(caller, transaction_id, size, now, margins=1)
 

@@ -7,12 +7,15 @@ import os
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from unittest.mock import Mock
 
 import grpc
 import pytest
+from raftstorage.client.cluster.calls.blobs import crc32c
 from raftstorage.client.routing.blobs import PIECE_BYTES
 from raftstorage.node.rpc import limits
 from raftstorage.node.rpc.server import ServerCall
+from raftstorage.node.service import responses
 from raftstorage.node.service import server as node_server
 from raftstorage.node.service.reads import handlers as read_handlers
 from raftstorage.node.service.reads import scheduler as reads
@@ -36,13 +39,16 @@ def hosting(tmp_path, monkeypatch):
     monkeypatch.setattr(node_server, "connection_limit", lambda: MAX_CONNECTIONS)
     authority = Authority()
 
-    def access(role):
-        return client_access(authority.issue(tmp_path / os.urandom(4).hex(), role))
+    def issue(roles):
+        return authority.issue(tmp_path / os.urandom(4).hex(), *roles.split(","))
+
+    def access(roles):
+        return client_access(issue(roles))
 
     tls = authority.issue(tmp_path / "node", "peer")
     with start_nodes(tmp_path, 1, tls=tls) as nodes, Hosting(nodes, access("operator")) as hosting:
         hosting.catalog.create(["a", "b"])
-        hosting.access, hosting.authority = access, authority
+        hosting.access, hosting.issue, hosting.authority = access, issue, authority
         yield hosting
 
 
@@ -185,3 +191,47 @@ def test_a_download_resumes_after_its_call_is_reset(hosting, monkeypatch, tmp_pa
     with reader.transaction() as connection, connection.root()["blob"].open() as file:
         assert file.read() == content
     assert len(set(calls)) > 1
+
+
+@pytest.mark.parametrize(
+    ("role", "records", "is_parsed"), [("reader/a", 1, False), ("writer/a", 1 << 20, False), ("writer/a", 1, True)]
+)
+def test_a_retry_gets_its_outcome_and_is_parsed_only_if_its_role_and_size_allow(
+    hosting, monkeypatch, role, records, is_parsed
+):
+    first = commit(records=[{"oid": bytes(8), "data": b"data"}])
+    tid = open_session(hosting, "writer/a").call(commit=first).committed.tid
+    monkeypatch.setattr(responses, "pb", mock_pb := Mock(wraps=pb, Commit=pb.Commit))
+    mock_pb.Transaction.FromString = Mock(return_value=pb.Transaction())
+    first["transaction"] = b"\x22\0" * records
+    assert open_session(hosting, role).call(commit=first).committed.tid == tid
+    assert mock_pb.Transaction.FromString.called is is_parsed
+
+
+def test_only_an_operator_may_send_a_large_tier_request(hosting):
+    request = {"find_unused": {"keys": ["x" * 100] * 1000}}
+    assert "at most 65536" in open_session(hosting, "reader/a").call(tier=request).failure.message
+    assert "at most 65536" not in open_session(hosting, "operator").call(tier=request).failure.message
+
+
+def test_a_response_is_limited_by_what_its_caller_may_buffer(hosting, monkeypatch):
+    monkeypatch.setattr("raftstorage.node.service.requests.MAX_TENANT_BUFFER_BYTES", 1 << 20)
+    hosting.catalog.create(["c"])
+    write(hosting.database("c", tls=hosting.issue("writer")), large=bytes(2 << 20))
+    load = {"oid": bytes(8), "before": b"\xff" * 8}
+    assert open_session(hosting, "reader/c", "c").call(load_before=load).failure.reason == pb.TOO_LARGE
+    assert len(open_session(hosting, "reader", "c").call(load_before=load).record.data) > 2 << 20
+
+
+@pytest.mark.parametrize(
+    ("roles", "is_tenant"), [("writer/a", True), ("reader,writer/a", True), ("writer,reader/a", False)]
+)
+def test_a_role_for_reading_does_not_widen_a_role_for_writing(hosting, roles, is_tenant):
+    hosting.catalog.set_quota("a", 1)
+    operator, caller = open_session(hosting, "operator"), open_session(hosting, roles)
+    operator.call(subscribe={"name": "backup", "tid": bytes(8)})
+    assert caller.call(subscribe={"name": "backup", "ends": True}).HasField("failure") is is_tenant
+    chunk = {"upload_id": bytes(16), "data": b"data", "crc32c": crc32c(b"data"), "restored": True}
+    assert caller.call(blob_chunk=chunk).failure.over_quota is is_tenant
+    caller.call(stand={"follow": {"following": b"f" * 16, "site": "mock:1", "history": "a" * 32}})
+    assert bool(operator.call(stand={}).standing.tenant) is is_tenant

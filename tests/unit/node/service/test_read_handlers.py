@@ -256,3 +256,43 @@ async def test_a_session_has_one_long_read_at_a_time() -> None:
         behind = asyncio.ensure_future(client.ask(read_transactions=long))
         await other.ask(size=pb.Size())
         assert (await behind).transactions.transactions[0].tid == p64(2000)
+
+
+def finish(result: Any) -> pb.Event:
+    """Run a handler's steps, if it has any, and return its response."""
+    try:
+        while not isinstance(result, pb.Event):
+            next(result)
+    except StopIteration as end:
+        return end.value
+    return result
+
+
+@pytest.mark.parametrize(
+    ("name", "request_", "what"),
+    [
+        ("read_transactions", pb.ReadTransactions(start=p64(2), max_bytes=1), f"transaction {p64(2).hex()}"),
+        ("read_transactions", pb.ReadTransactions(start=p64(3), in_pieces=True), f"object {p64(9).hex()}"),
+        ("current_records", pb.CurrentRecords(start=p64(9)), f"object {p64(9).hex()}"),
+        ("load_before", pb.LoadBefore(oid=p64(9), before=p64(4)), f"object {p64(9).hex()}"),
+        ("load_serial", pb.LoadSerial(oid=p64(9), serial=p64(3)), f"object {p64(9).hex()}"),
+    ],
+)
+def test_only_a_response_that_cannot_be_sent_is_refused(name: str, request_: Any, what: str) -> None:
+    engine = MemoryEngine()
+    feed(engine, *in_fragments(p64(2) * 2, 2, change(*range(100, 130), size=100_000)))
+    feed(engine, *in_fragments(p64(3) * 2, 3, change(9, size=3_000_000)))
+    handler = getattr(read_handlers, name)
+    assert finish(handler(engine, request_, max_bytes=3_100_000)).ByteSize() > 3_000_000
+    failure = finish(handler(engine, request_, max_bytes=2_900_000)).failure
+    assert failure.reason == pb.TOO_LARGE and what in failure.message
+
+
+@pytest.mark.parametrize("in_pieces", [False, True])
+def test_the_transactions_before_a_record_that_cannot_be_sent_are_returned(in_pieces: bool) -> None:
+    engine = MemoryEngine()
+    feed(engine, *in_fragments(p64(2) * 2, 2, change(8)))
+    feed(engine, *in_fragments(p64(3) * 2, 3, change(9, size=3_000_000)))
+    request = pb.ReadTransactions(in_pieces=in_pieces)
+    page = finish(read_handlers.read_transactions(engine, request, max_bytes=2_000_000)).transactions
+    assert ([each.tid for each in page.transactions], page.more) == ([p64(2)], True)

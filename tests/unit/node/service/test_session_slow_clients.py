@@ -106,3 +106,16 @@ async def test_events_that_wait_for_a_tenant_are_charged_to_its_connection() -> 
             with mock.patch.object(type(session._direct.connection), "on_buffered") as on_buffered:
                 session.put(event)
             assert on_buffered.mock_calls == [mock.call(session.queued.bytes - before)] * is_tenant
+
+
+@run
+async def test_one_large_response_does_not_overflow_the_queue() -> None:
+    session, ping = ClientSession(ServiceSettings(queue_bytes=1000)), pb.Event(ping=pb.Ping())
+    large = pb.Event(record={"data": bytes(2000)})
+    for event in (ping, large, ping):
+        session.put(event)
+    assert len(session.take_batch().events) == 3
+    session.put(large)
+    assert not session.ended.done()
+    session.put(large)
+    assert session.ended.done()
