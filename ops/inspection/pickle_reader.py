@@ -21,6 +21,8 @@ from raftstorage.proto.records import unwrap
 MAX_VALUES = 100_000
 MAX_DEPTH = 50
 _MAX_INT_BITS = 4096
+#: The limit on the characters that a pickle's values or references expand to, per byte of the pickle.
+MAX_EXPANSION = 100
 
 
 @dataclass(frozen=True, slots=True)
@@ -285,7 +287,9 @@ _PLAIN = {
 def load_plain(pickled: bytes) -> Any:
     """Load a pickle of plain values, such as a transaction extension. Raises ValueError for any other pickle."""
     try:
-        return _PlainConverter().convert(PickleReader(pickled, _reject_reference).load())
+        return _PlainConverter(MAX_EXPANSION * len(pickled)).convert(
+            PickleReader(pickled, _reject_reference).load()
+        )
     except ValueError as error:
         raise ValueError(f"not a pickle of plain values: {error}") from None
 
@@ -295,12 +299,14 @@ def _reject_reference(reference: object) -> None:
 
 
 class _PlainConverter:
-    def __init__(self) -> None:
-        self._remaining = MAX_VALUES
+    def __init__(self, max_chars: int) -> None:
+        self._remaining, self._remaining_chars = MAX_VALUES, max_chars
 
     def convert(self, value: Any, depth: int = 0) -> Any:
         self._remaining -= 1
-        if depth > MAX_DEPTH or self._remaining < 0:
+        digits = value.bit_length() // 3 if isinstance(value, int) else 0
+        self._remaining_chars -= 1 + (len(value) if isinstance(value, str | bytes) else digits)
+        if depth > MAX_DEPTH or min(self._remaining, self._remaining_chars) < 0:
             raise ValueError("too many values, or too deeply nested")
         match value:
             case Global():
@@ -358,9 +364,15 @@ def summarize(data: bytes) -> RecordSummary:
     found = RecordSummary()
     try:
         data = unwrap(data)
+        remaining_chars = MAX_EXPANSION * len(data)
 
         def refer(value: Any) -> Reference:
-            found.references.append(reference := _parse_reference(value))
+            nonlocal remaining_chars
+            reference = _parse_reference(value)
+            remaining_chars -= len(reference.class_name) + len(reference.database)
+            if remaining_chars < 0 or len(reference.database) > _MAX_NAME_LENGTH:
+                raise ValueError("its references have too many long names")
+            found.references.append(reference)
             return reference
 
         reader = PickleReader(data, refer)
@@ -404,5 +416,5 @@ def _class_name(kind: Any) -> str:
         case (Global() as named, _):
             return named.path
         case (str() as module, str() as name) | ((str() as module, str() as name), _):
-            return f"{module}.{name}"
+            return _make_global(module, name).path
     return "?"

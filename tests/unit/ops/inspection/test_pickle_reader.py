@@ -199,3 +199,23 @@ def test_a_repeated_string_is_decoded_once() -> None:
         assert tracemalloc.get_traced_memory()[1] < 20 * size
     finally:
         tracemalloc.stop()
+
+
+@pytest.mark.parametrize("value", ["x" * 30_000, bytes(30_000)])
+def test_an_extension_expands_only_in_proportion_to_its_pickle(value: object) -> None:
+    for ordinary in ([value] * 10, ["/a/path" * 20] * 1000):
+        assert load_plain(pickle.dumps(ordinary, 3)) == ordinary
+    with pytest.raises(ValueError, match="too many values"):
+        load_plain(pickle.dumps([value] * 3000, 3))
+
+
+@pytest.mark.parametrize("length", [400, 30_000])
+@pytest.mark.parametrize("field", ["class", "database"])
+def test_the_references_of_a_record_expand_only_in_proportion_to_it(field: str, length: int) -> None:
+    name = "x" * length
+    reference = (bytes(8), (name, name + "y")) if field == "class" else ["n", (name * 2, bytes(8))]
+    # The reference is memoized once, and each repetition takes three bytes.
+    data = pickle.dumps(Persistent, 3) + pickle.dumps(reference, 3)[:-1] + b"q\xff" + b"h\xffQ" * 3000 + b"."
+    found = summarize(data)
+    assert found.problem
+    assert sum(len(each.class_name + each.database) for each in found.references) <= 100 * len(data)
