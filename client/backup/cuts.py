@@ -95,6 +95,8 @@ class Cut:
             older release wrote this cut.
         unchanged_since: The `time` of the first cut since which the `members` have not changed. 0 if an older
             release wrote this cut.
+        slowest: The name of the database whose lag sets `split_after`. Empty if there is none, or if an older
+            release wrote this cut.
     """
 
     time: float
@@ -103,6 +105,7 @@ class Cut:
     number: int = 0
     previous: int | None = None
     unchanged_since: float = 0.0
+    slowest: str = ""
 
     @property
     def consistent_until(self) -> bytes:
@@ -309,7 +312,7 @@ def _encode(cut: Cut) -> bytes:
     ]
     fields = {"format": FORMAT, "time": cut.time, "split_after": cut.split_after.hex(), "databases": entries}
     links = {"number": cut.number, "previous": cut.previous, "unchanged_since": cut.unchanged_since}
-    return encode_checksummed(fields | links)
+    return encode_checksummed(fields | links | {"slowest": cut.slowest})
 
 
 def _decode(fields: dict[str, Any]) -> Cut:
@@ -329,7 +332,8 @@ def _decode(fields: dict[str, Any]) -> Cut:
         for each in fields["databases"]
     ]
     links = fields.get("previous"), fields.get("unchanged_since", 0.0)
-    return Cut(fields["time"], entries, bytes.fromhex(fields["split_after"]), fields["number"], *links)
+    split_after, slowest = bytes.fromhex(fields["split_after"]), fields.get("slowest", "")
+    return Cut(fields["time"], entries, split_after, fields["number"], *links, slowest)
 
 
 def _is_ahead(published: Cut, cut: Cut) -> bool:

@@ -329,16 +329,20 @@ def _warn_of_later_names(entries: Sequence[CutEntry], histories: Histories, at: 
 
 def _report_split(cut: Cut, *, is_accepted: bool) -> None:
     """Warn that a restore may split transactions, or raise NoSuchMoment unless the operator has accepted that."""
-    time_ = format_tid_time(cut.split_after)
+    time_, slowest = (
+        format_tid_time(cut.split_after),
+        f"the database {cut.slowest}" if cut.slowest else "a database",
+    )
     problem = (
-        "the backup was made at a secondary site, which replicates each database independently, so a transaction "
+        f"the backup has databases that replicate independently, and {slowest} was behind, so a transaction "
         f"{'' if cut.split_after == Z64 else f'after {time_} '}may be in only some of the databases it changed"
     )
     if not is_accepted:
         consistent = "" if cut.split_after == Z64 else f"For a consistent state, pass --at {time_}. "
         raise NoSuchMoment(
-            f"cannot restore the latest state consistently: {problem}. {consistent}To restore everything "
-            f"regardless, pass --at {format_tid_time(cut.end)}"
+            f"cannot restore the latest state consistently: {problem}. {consistent}To restore the other "
+            f"databases to the present, and that database as far as it had got, "
+            f"pass --at {format_tid_time(cut.end)}"
         )
     log.warning("warning: %s", problem)
 

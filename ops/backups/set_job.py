@@ -375,7 +375,8 @@ class BackupSetJob(ExitStack):
                 database.error = error
                 return None
             entries.append(entry)
-        last, cut = self._cut, Cut(clock, entries, _find_split(statuses))
+        split_after, slowest = _find_split(statuses)
+        last, cut = self._cut, Cut(clock, entries, split_after, slowest=slowest)
         unlinked = [each._replace(since=Z64) for each in last.databases] if last else []
         is_unchanged = last and (unlinked, last.split_after) == (cut.databases, cut.split_after)
         if last and is_unchanged and 0 <= clock - last.time < IDLE_PUBLISH_INTERVAL_SECONDS:
@@ -512,18 +513,18 @@ def _may_be_partial(status: DatabaseStatus, default: DatabaseStatus, error: Exce
     return is_unreadable and not (is_following(default) or default.followed.stopped)
 
 
-def _find_split(statuses: Sequence[DatabaseStatus]) -> bytes:
-    """Return `Cut.split_after` for these databases.
+def _find_split(statuses: Sequence[DatabaseStatus]) -> tuple[bytes, str]:
+    """Return `Cut.split_after` and `Cut.slowest` for these databases.
 
     A replica has all transactions up to its last tid, and all that were committed before it last caught up. The
     margin allows for a transaction that was being committed at that time, and for the skew between the clocks.
     """
     replicas = [each for each in statuses if is_following(each)]
-    complete = MAX_TID
+    slowest = MAX_TID, ""
     for each in replicas:
         caught_up = each.followed.complete and timestamp_tid(each.followed.complete - MAX_CLOCK_SKEW_SECONDS)
-        complete = min(complete, max(each.last_tid, caught_up or Z64))
-    return complete if any(each.last_tid > complete for each in replicas) else MAX_TID
+        slowest = min(slowest, (max(each.last_tid, caught_up or Z64), each.name))
+    return slowest if any(each.last_tid > slowest[0] for each in replicas) else (MAX_TID, "")
 
 
 def _read_name_record(status: DatabaseStatus) -> NameRecord | None:

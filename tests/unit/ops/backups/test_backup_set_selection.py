@@ -37,7 +37,8 @@ def save(backups, database_id, name, count, *, has_gap=False, **fields):
 
 def make_set(path, split_after=MAX_TID):
     backups = BackupSet(DirectoryStore(path))
-    backups.cuts.publish(Cut(CUT_TIME, [save(backups, "", "1", 12), save(backups, SHOP, "shop", 2)], split_after))
+    entries = [save(backups, "", "1", 12), save(backups, SHOP, "shop", 2)]
+    backups.cuts.publish(Cut(CUT_TIME, entries, split_after, slowest="" if split_after == MAX_TID else "shop"))
     return backups
 
 
@@ -59,8 +60,11 @@ def test_a_point_that_one_database_lacks_is_refused_with_the_nearest_common_poin
 @pytest.mark.parametrize("split_after", [Z64, tid(1)])
 def test_a_state_that_may_split_transactions_is_restored_only_on_request(tmp_path, caplog, split_after):
     backups = make_set(tmp_path, split_after)
-    with pytest.raises(NoSuchMoment, match="cannot restore the latest state consistently"):
-        backups.resolve(None)
+    with pytest.raises(NoSuchMoment, match=r"consistently: .* shop was behind.* to the present") as refusal:
+        BackupSet(backups.store).resolve(None)
+    present = backups.resolve(str(refusal.value).rpartition("--at ")[2])
+    assert [each.point for each in present] == [tid(12), tid(2)]
+    caplog.clear()
     for number in (1, 2):
         assert [each.point for each in backups.resolve(tid(number))] == [tid(number)] * 2
         assert ("only some of the databases" in caplog.text) == (tid(number) > split_after)

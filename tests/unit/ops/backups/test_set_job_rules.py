@@ -249,9 +249,14 @@ def test_a_database_of_another_site_continues_only_its_own_backup(world, outcome
 )
 def test_the_time_after_which_replicas_may_have_split_a_transaction(replicas, split):
     """Each replica is given by the times of its last transaction and of its last catching up."""
-    statuses = [DatabaseStatus(last_tid=timestamp_tid(last), followed={"complete": at}) for last, at in replicas]
+    statuses = [
+        DatabaseStatus(name=name, last_tid=timestamp_tid(last), followed={"complete": at})
+        for name, (last, at) in zip(("slow", "fast"), replicas, strict=False)
+    ]
     primary = DatabaseStatus(last_tid=timestamp_tid(50))
-    assert set_job._find_split([primary, *statuses]) == (timestamp_tid(split) if split else MAX_TID)
+    assert set_job._find_split([primary, *statuses]) == (
+        (timestamp_tid(split), "slow") if split else (MAX_TID, "")
+    )
 
 
 @pytest.mark.parametrize("require_existing", [False, True])
