@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import json
 import os
-import shlex
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -20,7 +19,7 @@ from raftstorage.node.datadir.force_new_cluster import StoppedNode, open_for_rec
 from raftstorage.node.diagnostics.problems import CORRUPTION_PAGE
 from raftstorage.node.engine.types import Z64
 from raftstorage.node.options import OptionError
-from raftstorage.proto.util.text import format_count
+from raftstorage.proto.util.text import format_count, quote_argument
 
 
 def recover(
@@ -58,7 +57,7 @@ def recover(
     else:
         typer.echo(
             f"done: the new timeline id is {history}. Start the node as before, or with raftstorage serve "
-            f"--dir {shlex.quote(str(directory))}. Other nodes must join with empty directories"
+            f"--dir {quote_argument(directory)}. Other nodes must join with empty directories"
         )
     return 0
 

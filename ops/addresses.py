@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
-import shlex
-
 from raftstorage.proto.addresses import EMBEDDED_PREFIX, is_embedded, split_address, split_database
+from raftstorage.proto.util.text import quote_argument
 
 DEFAULT_ADDRESSES = "127.0.0.1:7441,127.0.0.1:7442,127.0.0.1:7443"
 
@@ -16,7 +15,7 @@ def split_addresses(addresses: str) -> list[str]:
     port to connect to.
     """
     if is_embedded(addresses):
-        directory = shlex.quote(addresses.strip().removeprefix(EMBEDDED_PREFIX) or "DIR")
+        directory = quote_argument(addresses.strip().removeprefix(EMBEDDED_PREFIX) or "DIR")
         raise ValueError(
             f"this command needs a node that listens on a port: run `raftstorage serve --dir {directory}`, then "
             "repeat the command with --cluster 127.0.0.1:7441"

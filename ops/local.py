@@ -36,7 +36,7 @@ from raftstorage.proto.settings.node_settings import variable_name
 from raftstorage.proto.transport.channels import CommandAccess
 from raftstorage.proto.transport.tls import client_access
 from raftstorage.proto.util.files import make_directory_durably, open_durably
-from raftstorage.proto.util.text import format_count
+from raftstorage.proto.util.text import format_count, quote_argument
 
 if TYPE_CHECKING:
     from raftstorage.ops.certificates.authority import LocalCertificates
@@ -521,7 +521,7 @@ class LocalCluster:
         if (self.directory / "node.json").exists():
             raise ClusterError(
                 f"cannot create a cluster in {self.directory}: it is a node's data directory. To run "
-                f"that node, use `raftstorage serve --dir {self.directory}`"
+                f"that node, use `raftstorage serve --dir {quote_argument(self.directory)}`"
             )
         make_directory_durably(self.directory)
         ports = free_ports(2 * nodes)

@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-import shlex
-
 from raftstorage.proto.storage_pb2 import Delay
 from raftstorage.proto.tids import tid_to_seconds
+from raftstorage.proto.util.text import quote_argument
 
 #: `status` and the alert report a job that is further behind its settings than this.
 MAX_DELAY_SECONDS = 86_400.0
@@ -97,8 +96,8 @@ def find_period_delay(requested: bytes, cutoff: bytes, last: bytes, now: float) 
 def quote_subscriber(name: str, option: str = "") -> str:
     """Return the arguments of `unsubscribe` for a shell. `option` is empty, or begins with a space."""
     if name.startswith("-"):  # a long location is cut off at any character
-        return f"{option} -- {shlex.quote(name)}".lstrip()
-    return shlex.quote(name) + option
+        return f"{option} -- {quote_argument(name)}".lstrip()
+    return quote_argument(name) + option
 
 
 def explain_delay(delay: Delay, subscriber: str = "SUBSCRIBER", location: str = "LOCATION") -> tuple[str, str]:

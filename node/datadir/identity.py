@@ -18,7 +18,6 @@ import json
 import os
 import re
 import secrets
-import shlex
 import time
 from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
@@ -27,6 +26,7 @@ from typing import Any
 
 from raftstorage.node.datadir.foreign_files import find_endangered_files
 from raftstorage.proto.util.files import make_directory_durably, open_durably, open_or_create
+from raftstorage.proto.util.text import quote_argument
 from raftstorage.proto.util.threads import get_unpatched
 
 #: Number of words of a process's command line that error messages show. Later words may contain secrets.
@@ -71,7 +71,7 @@ def describe_process(process: int | None) -> str:
     with contextlib.suppress(OSError):
         words = Path(f"/proc/{process}/cmdline").read_bytes().decode(errors="replace").split("\0")
         if DAEMON_MODULE in words[:-2]:
-            address = shlex.quote(f"embedded:{words[words.index(DAEMON_MODULE) + 1]}")
+            address = quote_argument(f"embedded:{words[words.index(DAEMON_MODULE) + 1]}")
             return f": {process} (a daemon; `raftstorage clients --cluster {address}` lists its clients)"
         command = "".join(each for each in " ".join(words[:MAX_COMMAND_WORDS]).strip() if each.isprintable())
     parent = ", the parent of this process" if process == os.getppid() else ""

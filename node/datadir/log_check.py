@@ -6,7 +6,6 @@ zeros whatever follows its last valid record. A refused directory must keep both
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Callable
 from typing import NamedTuple
 
@@ -18,6 +17,7 @@ from raftstorage.node.raft.log import Configurations, RaftLog
 from raftstorage.node.raft.membership import Membership
 from raftstorage.node.snapshots.install import InstalledDatabase
 from raftstorage.node.wal import Wal
+from raftstorage.proto.util.text import quote_argument
 
 #: Bytes of log read per batch.
 PAGE_BYTES = 1 << 20
@@ -121,5 +121,5 @@ def _advise(wal: Wal, flushed: FlushedState, identity: NodeIdentity, record: Seg
         return advice
     return (
         f"{advice}. To continue without those commits, copy the directory, and run `raftstorage recover --dir "
-        f"{shlex.quote(str(record.directory.absolute()))} --accept-log-loss`"
+        f"{quote_argument(record.directory.absolute())} --accept-log-loss`"
     )

@@ -14,7 +14,7 @@ from raftstorage.proto.settings.upkeep import FOLLOW
 from raftstorage.proto.site_role import get_readable_from, get_replication_error, has_unfenced_source
 from raftstorage.proto.sites import SITE_SUBSCRIBER_PREFIX, is_backup
 from raftstorage.proto.tids import next_tid
-from raftstorage.proto.util.text import format_size
+from raftstorage.proto.util.text import format_size, quote_argument
 
 from .backups import has_state, is_subscriber_overdue
 from .finding import Finding
@@ -35,7 +35,7 @@ def check_databases(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
     is_any_writable = any(not each.followed.stopped for each in databases)
     for database in databases:
         name = "" if reply.databases and not database.number else database.name
-        location = join_database(leader.address or "HOST:PORT", name)
+        location = quote_argument(join_database(leader.address or "HOST:PORT", name))
         # Without the name, the command in the advice would act on the default database.
         option = "" if is_default_name(name) else f" --cluster {location}"
         for finding in (

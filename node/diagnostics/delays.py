@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import shlex
 from collections.abc import Iterator, Sequence
 from typing import cast
 
@@ -11,6 +10,7 @@ from raftstorage.proto.addresses import UNIX_PREFIX, join_database
 from raftstorage.proto.delays import ALL_JOBS, describe_delay, explain_delay, quote_subscriber
 from raftstorage.proto.settings.upkeep import PACK
 from raftstorage.proto.storage_pb2 import Delay
+from raftstorage.proto.util.text import quote_argument
 
 from .finding import Finding
 from .refusals import list_databases
@@ -40,11 +40,11 @@ def check_delays(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
             # A store with a retention period refuses deletions by design.
             is_advisory = held.is_advisory or delay.cause == Delay.DELETION_REFUSED
             backup = _BACKUP_NAME.fullmatch(held.subscriber)
-            location = shlex.quote(backup[1]) if backup else "LOCATION"
+            location = quote_argument(backup[1]) if backup else "LOCATION"
             # Only this command ends the report of a job that has moved, so it must run as printed.
             # The socket of an embedded database is no address for --cluster.
             is_marker = delay.cause == Delay.LOCATION_REFUSED
             needs_address = database.number or (is_marker and not address.startswith(UNIX_PREFIX))
-            option = f" --cluster {shlex.quote(address)}" if needs_address else ""
+            option = f" --cluster {quote_argument(address)}" if needs_address else ""
             _, advice = explain_delay(delay, quote_subscriber(held.subscriber, option), location)
             yield Finding(describe_delay(subject, delay), advice, advisory=is_advisory)

@@ -9,7 +9,7 @@ from typing import Literal
 
 from raftstorage.proto import admin_pb2 as pb
 from raftstorage.proto.tids import tid_to_seconds
-from raftstorage.proto.util.text import format_count
+from raftstorage.proto.util.text import format_count, quote_argument
 
 from .data_findings import check_databases
 from .divergence_findings import check_divergence
@@ -203,7 +203,10 @@ def _quorum_advice(statuses: Sequence[NodeStatus]) -> str:
     if (adviser := Adviser.from_statuses(statuses)).helm_release:  # pods restart, and keep their names
         action = f"check the network between them, and their pods ({adviser.list_pods()})"
     elif len(_find_moved_nodes(answered)) >= needed:
-        action = f"if their addresses have changed, restart all nodes except {first} with --join {first}"
+        action = (
+            f"if their addresses have changed, restart all nodes except {first} "
+            f"with --join {quote_argument(first)}"
+        )
     elif sum(reply.role != "learner" for reply in replies) >= voters:
         action = "check the network between them"
     return f"{needed} of {voters} voters must run and reach each other, so {action}"

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Iterator, Sequence
 
 from raftstorage.proto import UPKEEP_LEVEL
@@ -15,6 +14,7 @@ from raftstorage.proto.settings.upkeep import (
     PACK,
     UNRESOLVED,
 )
+from raftstorage.proto.util.text import quote_argument
 
 from .delays import check_delays
 from .finding import Finding
@@ -71,7 +71,7 @@ def _check_offloader(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
     if (reply := find_leader_reply(statuses)) is None:
         return
     tier, adviser = reply.tier, Adviser.from_statuses(statuses)
-    read_log, location = adviser.check_job_log(OFFLOAD), shlex.quote(tier.location or "LOCATION")
+    read_log, location = adviser.check_job_log(OFFLOAD), quote_argument(tier.location or "LOCATION")
     if tier.halted:
         yield Finding(
             "the blob store is halted, because another copy of this cluster has used it",

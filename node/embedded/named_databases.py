@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shlex
 import tempfile
 from functools import partial
 from pathlib import Path
@@ -14,6 +13,7 @@ from raftstorage.node.engine.store.rocksdb import peek_meta
 from raftstorage.node.engine.types import EngineError
 from raftstorage.node.snapshots.install import InstallError, current_database
 from raftstorage.proto.addresses import EMBEDDED_PREFIX
+from raftstorage.proto.util.text import quote_argument
 
 
 def _read_database_names(directory: Path) -> dict[str, int]:
@@ -45,6 +45,6 @@ def refuse_database_name(path: Path) -> None:
         advice = (
             f"An embedded directory serves only its default database, so open HOST:PORT/{name} on a node that "
             "serves the directory. To start a node on a restored directory, run `raftstorage serve --dir "
-            f"{shlex.quote(str(parent))} --listen 127.0.0.1:7441`"
+            f"{quote_argument(parent)} --listen 127.0.0.1:7441`"
         )
     raise DirectoryError(f"cannot open {path}: {parent} holds a database named {name!r}. {advice}")

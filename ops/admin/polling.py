@@ -36,6 +36,7 @@ from raftstorage.proto.transport.tls import Access
 from raftstorage.proto.util.event_loop import call_outside_loop
 from raftstorage.proto.util.futures import cancel_tasks
 from raftstorage.proto.util.runners import run_blocking
+from raftstorage.proto.util.text import quote_argument
 
 #: How long `query_enough_nodes` waits for each node before it settles for the responses of the others.
 STATUS_TIMEOUT_SECONDS = 2.0
@@ -212,7 +213,7 @@ class StatusClient:
             raise CommandError(
                 f"cannot select the database {self._database!r}: {lacking[0]} lacks it but may lag, because it "
                 "knows no leader. A majority of the nodes may be down. Run `raftstorage status --cluster "
-                f"{','.join(self._addresses)}`"
+                f"{quote_argument(','.join(self._addresses))}`"
             )
 
     def _has_relays(self, address: str) -> bool:

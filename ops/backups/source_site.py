@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 from functools import partial
 from typing import NamedTuple
 
@@ -18,6 +17,7 @@ from raftstorage.proto.epochs import NO_POSITION, Ancestry, Position, compare
 from raftstorage.proto.site_role import SiteRole, get_readable_from, get_replication_error
 from raftstorage.proto.sites import is_backup
 from raftstorage.proto.tids import format_tid_time, timestamp_tid
+from raftstorage.proto.util.text import quote_argument
 
 
 class SourceFenced(BackupError):
@@ -58,7 +58,7 @@ class SourceState(NamedTuple):
         if self.role.stopped:
             raise SourceFenced(
                 "cannot back up the current database: this site is fenced (stopped), and writes go to "
-                f"{self.role.site}. Run the backup with --cluster {self.role.site}"
+                f"{self.role.site}. Run the backup with --cluster {quote_argument(self.role.site)}"
             )
 
     def describe_lag(self) -> str:
@@ -143,7 +143,7 @@ def require_adopted(archive: Archive, cluster: Cluster) -> None:
             f"cannot continue the backup in {archive.store.name}: this cluster was recovered or copied from the "
             "one that is backed up there, which may still be running. Back a test copy up to another location. "
             "If this cluster replaces the original, run `raftstorage backup adopt "
-            f"{shlex.quote(archive.store.name)} --cluster ADDRESSES` once"
+            f"{quote_argument(archive.store.name)} --cluster ADDRESSES` once"
         )
 
 

@@ -30,6 +30,7 @@ from raftstorage.ops.output.errors import CommandError
 from raftstorage.proto.auth import ROLES, parse_role
 from raftstorage.proto.transport.tls import CA_FILE, CERTIFICATE_FILE, CRL_FILE, KEY_FILE, pem_blocks
 from raftstorage.proto.util.files import make_directory_durably, open_durably, sync_directory
+from raftstorage.proto.util.text import quote_argument
 
 _CURRENT = "..data"
 _VERSION = "..version-"
@@ -139,7 +140,9 @@ class Authority:
             if self.path.exists() and not self.path.is_dir():
                 raise CommandError(f"{self.path} is not a directory", 2)
             raise CommandError(
-                f"{self.path} has no CA: create one with `raftstorage certs init --dir {self.path}`", 2
+                f"{self.path} has no CA: create one with "
+                f"`raftstorage certs init --dir {quote_argument(self.path)}`",
+                2,
             )
         return {number: _read_certificate(self._file(number, _CERTIFICATE)) for number in numbers}
 
@@ -198,7 +201,7 @@ class Authority:
             if authority.ends <= self.now():
                 raise CommandError(
                     f"the CA in {self.path} expired on {authority.ends:%Y-%m-%d}: create a new one with "
-                    f"`raftstorage certs init --again --dir {self.path}`"
+                    f"`raftstorage certs init --again --dir {quote_argument(self.path)}`"
                 )
             there = self.path / name / CERTIFICATE_FILE
             old = _read_certificate(there) if there.exists() else None

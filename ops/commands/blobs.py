@@ -30,7 +30,7 @@ from raftstorage.proto.addresses import join_database, split_database
 from raftstorage.proto.databases import is_default_name
 from raftstorage.proto.stores.interface import File, Store, StoreError
 from raftstorage.proto.stores.locations import open_blob_store
-from raftstorage.proto.util.text import format_count, format_size, parse_size
+from raftstorage.proto.util.text import format_count, format_size, parse_size, quote_argument
 
 # The offloader and the backup reader import ZODB, which `verify` and `adopt` do not need.
 if TYPE_CHECKING:
@@ -77,7 +77,9 @@ def _open(
     check_addresses(addresses)
     nodes, name = split_database(addresses)
     if name and not is_default_name(name):
-        raise CommandError(f"a blob store serves all databases of a cluster: use --cluster {nodes}", 2)
+        raise CommandError(
+            f"a blob store serves all databases of a cluster: use --cluster {quote_argument(nodes)}", 2
+        )
     try:
         store = open_blob_store(location)
     except StoreError as error:

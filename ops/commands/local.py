@@ -15,6 +15,7 @@ from raftstorage.ops.output.errors import require_node
 from raftstorage.ops.output.terminal import cli_command
 from raftstorage.proto.stores.locations import absolute_location
 from raftstorage.proto.transport.tls import TLS_VARIABLE
+from raftstorage.proto.util.text import quote_argument
 from rich.console import Console
 
 
@@ -83,7 +84,7 @@ def _print_connection_hint(cluster: LocalCluster, console: Console) -> None:
     tls_argument = "" if certificates is None else f', tls="{certificates.writer.absolute()}"'
     lines = ["", f'  ZODB.DB(ClientStorage("{cluster.addresses}"{tls_argument}))', ""]
     if certificates is not None:
-        where = shlex.quote(str(certificates.operator.absolute()))
+        where = quote_argument(certificates.operator.absolute())
         lines += ["to run commands such as raftstorage status, first set:\n", f"  export {TLS_VARIABLE}={where}\n"]
     console.print("\n".join(lines), soft_wrap=True, highlight=False, markup=False)
 

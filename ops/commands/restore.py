@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 import time
 from pathlib import Path
 from typing import Annotated, Any
@@ -20,6 +19,7 @@ from raftstorage.ops.output.terminal import cli_command, echo, print_result
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.databases import DEFAULT_DATABASE
 from raftstorage.proto.tids import TIME_FORMAT_HELP, parse_point_in_time
+from raftstorage.proto.util.text import quote_argument
 
 _REFUSAL_ADVICE = (
     "Nothing was changed. Use --in-place, or start the nodes with empty directories. On Kubernetes, a release "
@@ -175,7 +175,7 @@ def restore(
     fields: dict[str, Any] = {"last": last.hex(), "seconds": round(seconds, 3)}
     text = f"restored {format_point_in_time(last)}, in {seconds:.1f} s"
     if directory is not None:
-        text += f": raftstorage serve --dir {shlex.quote(str(directory))}"
+        text += f": raftstorage serve --dir {quote_argument(directory)}"
     restored = {each.name: describe_restored(each.archive, each.point) for each in sources}
     if all_:
         fields["databases"] = {name: {"last": tid.hex()} | restored[name].fields for name, tid in tids.items()}

@@ -21,7 +21,7 @@ from raftstorage.ops.output.terminal import echo, print_result, prompt
 from raftstorage.proto.databases import DEFAULT_DATABASE
 from raftstorage.proto.periods import refuse_doubt
 from raftstorage.proto.tids import format_tid_time
-from raftstorage.proto.util.text import format_count, format_size
+from raftstorage.proto.util.text import format_count, format_size, quote_argument
 
 #: The preview lists the classes with the most changed objects, up to this number.
 MAX_LISTED_CLASSES = 10
@@ -69,11 +69,12 @@ def run_in_place(
         )
         plans, tid, held_seconds = restore_in_place(list(zip(sources, targets, strict=True)), confirm)
     if tid is not None:
-        others = "".join(f" --with {_name(each)}" for each in targets[1:])
+        others = "".join(f" --with {quote_argument(_name(each))}" for each in targets[1:])
         text = (
             f"restored {format_count(sum(plan.objects for plan in plans), 'object')} in transaction {tid.hex()}, "
             f"and held writers for {held_seconds:.1f} s\n"
-            f"to reverse the restore: raftstorage undo {tid.hex()} --cluster {databases[0]}{others}"
+            f"to reverse the restore: raftstorage undo {tid.hex()} "
+            f"--cluster {quote_argument(databases[0])}{others}"
         )
     else:
         text = "dry run: nothing was changed" if dry_run else "nothing differs, so nothing was changed"

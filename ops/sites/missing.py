@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 
@@ -11,6 +10,7 @@ from raftstorage.ops.sites.pairing import SiteCatalog, SiteDatabase, pair_databa
 from raftstorage.ops.sites.replicator import EXPECTED_ERRORS
 from raftstorage.proto.addresses import join_database
 from raftstorage.proto.sites import BACKUP_PREFIX, is_backup
+from raftstorage.proto.util.text import quote_argument
 
 
 class MissingDatabaseCheck:
@@ -94,4 +94,4 @@ def _describe_copy(database: SiteDatabase, site: str, existing: Sequence[SiteDat
 
 
 def _format_command(cluster: str, *words: str) -> str:
-    return f"`{shlex.join(['raftstorage', *words, '--cluster', cluster])}`"
+    return f"`raftstorage {' '.join(map(quote_argument, [*words, '--cluster', cluster]))}`"

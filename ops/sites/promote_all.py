@@ -28,6 +28,7 @@ from raftstorage.proto.databases import DEFAULT_DATABASE
 from raftstorage.proto.sites import is_backup
 from raftstorage.proto.tids import Z64, format_tid_time, timestamp_tid
 from raftstorage.proto.transport.tls import client_access
+from raftstorage.proto.util.text import quote_argument
 
 #: Runs `promote` for one open database. The other arguments are its --site, and a function that opens a site.
 #: Returns whether the rest of the database's backup was left unread.
@@ -221,7 +222,7 @@ class ClusterPromotion:
             elif each not in switchovers:
                 echo(
                     f"warning: the database {each.name} does not exist at {source.site}, and stays read-only. "
-                    f"Drop it, or run `raftstorage promote --cluster {each.location}`",
+                    f"Drop it, or run `raftstorage promote --cluster {quote_argument(each.location)}`",
                     err=True,
                 )
         if switchovers:

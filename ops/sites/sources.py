@@ -6,7 +6,6 @@ contacts the site itself.
 
 from __future__ import annotations
 
-import shlex
 import tempfile
 import time
 from abc import ABC, abstractmethod
@@ -47,6 +46,7 @@ from raftstorage.proto.periods import Periods
 from raftstorage.proto.site_role import UNFINISHED_COPY, SiteRole
 from raftstorage.proto.sites import BACKUP_PREFIX
 from raftstorage.proto.tids import Z64, next_tid
+from raftstorage.proto.util.text import quote_argument
 
 #: How often a caught-up secondary site reports a successful test restore to its source. A running site proves that
 #: the copy can be opened.
@@ -334,7 +334,7 @@ class ClusterSource(Source):
         return (
             f"the source site is fenced in favour of {role.site}. If that is this cluster, no site "
             "accepts writes: run raftstorage promote here again. Otherwise run raftstorage follow "
-            f"{shlex.quote(role.site)} --cluster THIS_CLUSTER"
+            f"{quote_argument(role.site)} --cluster THIS_CLUSTER"
         )
 
     def count_lag(self, last: bytes) -> int:

@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import os
 import re
-import shlex
 import struct
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -23,6 +22,7 @@ from typing import Any, NamedTuple
 import google_crc32c
 from raftstorage.ops.output.errors import CommandError
 from raftstorage.proto.tids import Z64, previous_tid
+from raftstorage.proto.util.text import quote_argument
 from ZODB.FileStorage.FileStorage import Record, TransactionRecord, packed_version
 from ZODB.FileStorage.format import (
     DATA_HDR,
@@ -141,7 +141,7 @@ class DataFile(FileStorageFormatter):  # type: ignore[misc]
                 raise CommandError(
                     f"{path} was written by Python 2, and Python 3 misreads its strings: convert it "
                     "first, with the application's packages installed: `zodbupdate --pack --convert-py3 "
-                    f"--encoding utf8 --encoding-fallback latin1 --file {shlex.quote(str(path))}`. Keep a copy, "
+                    f"--encoding utf8 --encoding-fallback latin1 --file {quote_argument(path)}`. Keep a copy, "
                     "and return to it if that command fails: the file then only seems to be converted",
                     2,
                 )

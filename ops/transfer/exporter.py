@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shlex
 from pathlib import Path
 
 from raftstorage.ops.connect.ancestry import find_in_cluster
@@ -11,6 +10,7 @@ from raftstorage.ops.output.errors import CommandError
 from raftstorage.proto.epochs import Ancestry, Position, Presence, compare_epochs
 from raftstorage.proto.epochs import compare as compare_positions
 from raftstorage.proto.tids import Z64, next_tid, previous_tid
+from raftstorage.proto.util.text import quote_argument
 
 from . import copy
 from .copy import CopyResult
@@ -106,7 +106,7 @@ def _describe_foreign_owner(path: Path) -> str:
     if owner is None:
         return ""
     # The pattern covers the index and the lock of a Data.fs, which is named *.part while it is new.
-    files = shlex.quote(str(path)) if path.is_dir() else shlex.quote(str(path).removesuffix(".part")) + "*"
+    files = quote_argument(path) if path.is_dir() else quote_argument(str(path).removesuffix(".part")) + "*"
     return (
         f"the files that this export has created belong to user {os.geteuid()}, so the owner of their location "
         f"may be unable to write to them. Before you start the old storage, run as root: "

@@ -6,6 +6,7 @@ Command-line options, configuration keys and URIs all use these parsers, so they
 from __future__ import annotations
 
 import re
+import shlex
 
 #: The spellings of booleans that ZConfig (yes, on, true) and zodburi (1, t) accept.
 _TRUE_WORDS, _FALSE_WORDS = ("yes", "true", "on", "1", "t"), ("no", "false", "off", "0", "f")
@@ -104,6 +105,13 @@ def format_size(count: int) -> str:
             return f"{value:.0f} {unit}" if unit == "B" else f"{value:.1f} {unit}"
         value /= 1024
     return f"{value:.1f} TiB"
+
+
+def quote_argument(value: object) -> str:
+    """Return `value` as one word of a printed shell command. Unprintable characters are escaped."""
+    if (text := str(value)).isprintable():
+        return shlex.quote(text)
+    return "$'" + "".join(f"\\x{byte:02x}" for byte in text.encode(errors="surrogateescape")) + "'"
 
 
 def sanitize_text(text: str, max_chars: int = MAX_TEXT_CHARS) -> str:

@@ -24,6 +24,7 @@ from raftstorage.proto.transport.channels import SOCKET_NAME
 from raftstorage.proto.util.extras import MissingExtra, missing_extra_message
 from raftstorage.proto.util.futures import wait_shielded
 from raftstorage.proto.util.paths import expand_path
+from raftstorage.proto.util.text import quote_argument
 
 from ..loop import await_in_loop
 from .transport import Service
@@ -187,7 +188,7 @@ class EmbeddedDirectory:
         if is_here is None:
             raise DirectoryInUse(
                 f"{self._module.in_use_message(self._directory)}. To share the database between processes, run "
-                f"`raftstorage serve --dir {self._directory}` and connect to raftstorage://HOST:PORT"
+                f"`raftstorage serve --dir {quote_argument(self._directory)}` and connect to raftstorage://HOST:PORT"
             )
         if self._stop_reason:
             self._stop_reason = ""

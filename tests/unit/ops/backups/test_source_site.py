@@ -5,6 +5,7 @@ from __future__ import annotations
 import time
 from contextlib import ExitStack, closing
 from dataclasses import replace
+from unittest.mock import Mock
 
 import pytest
 from raftstorage.client import open as open_database
@@ -15,10 +16,12 @@ from raftstorage.client.cluster import Call, Cluster
 from raftstorage.client.cluster.calls.admin import list_subscriptions, unsubscribe
 from raftstorage.node.service.writes.subscriptions import SubscriptionHandlers
 from raftstorage.ops.backups import source_site
+from raftstorage.ops.backups.source_site import SourceFenced, SourceState
 from raftstorage.ops.backups.verify import verify
 from raftstorage.ops.sites.promote import force_promote, new_takeover_id, switch_over
 from raftstorage.ops.sites.replicator import Replicator, fence_old_primary
 from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.site_role import SiteRole
 from raftstorage.proto.tids import tid_to_seconds
 
 from tests.unit.ops.backups.runs import commit_blob, read_manifest, run_cli, script_follow
@@ -235,3 +238,9 @@ def test_an_unfenced_old_primary_cannot_take_the_backup_back(sites):
     last = sites.commit("b")
     sites.back_up("b")
     assert sites.manifest.last == last
+
+
+def test_the_advice_for_a_fenced_site_quotes_the_stored_site():
+    state = Mock(role=SiteRole(stopped=True, site="mock:1;id"))
+    with pytest.raises(SourceFenced, match="--cluster 'mock:1;id'"):
+        SourceState.require_unfenced(state)

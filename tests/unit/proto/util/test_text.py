@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import subprocess
 from collections.abc import Callable
 from typing import Any
 
 import pytest
-from raftstorage.proto.util.text import format_count, parse_duration, parse_percent, parse_size
+from raftstorage.proto.util.text import format_count, parse_duration, parse_percent, parse_size, quote_argument
 
 
 @pytest.mark.parametrize(
@@ -68,3 +69,11 @@ def test_invalid_input_is_rejected_with_examples(read: Callable[[str], Any], tex
 def test_format_count_uses_the_singular_only_for_one():
     assert [format_count(count, "blob") for count in (0, 1, 2000)] == ["0 blobs", "1 blob", "2,000 blobs"]
     assert [format_count(count, "entry", "entries") for count in (1, 2)] == ["1 entry", "2 entries"]
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("text", ["a:1,b:2/shop", "[::1]:1", "a:1;echo $(id) 'b'", "", "é\x1b[2J\n'"])
+def test_a_shell_reads_a_quoted_argument_as_one_word(text: str) -> None:
+    quoted = quote_argument(text)
+    assert quoted.isprintable()
+    assert subprocess.check_output(["bash", "-c", f"printf '<%s>' {quoted}"]).decode() == f"<{text}>"
