@@ -155,6 +155,14 @@ def test_a_stream_must_have_the_clients_last_transaction(client, tids, epoch, st
     assert queue.latest == p64(max(20, *tids) if is_accepted else 20)
 
 
+def test_an_epoch_beyond_the_first_tid_is_forgotten(client):
+    """No handshake would carry that epoch, so the streams would be refused again and again."""
+    replicas, connection, queue = client
+    replicas.begin(p64(10))
+    replicas.on_event(connection, invalidations([30], b"other", 10))
+    assert queue.latest == p64(30)
+
+
 @pytest.mark.parametrize("tids", [[25], [20, 30]], ids=["the stream's last", "its own commit"])
 def test_after_a_commit_a_stream_must_have_both_last_transactions(client, tids):
     replicas, connection, queue = client
