@@ -150,11 +150,11 @@ _CAUGHT: dict[Callable[[], AbstractContextManager[object]], int] = {
     leaves_blobs_out: 0,
     promotes_without_the_final_catch_up: 3,
     accepts_writes_while_fenced: 0,
-    gives_the_other_sites_oids_out_again: 14,
+    gives_the_other_sites_oids_out_again: 3,
     collects_garbage_while_fenced: 4,
     forgets_what_only_the_old_site_has: 0,
     fails_over_to_a_secondary_site: 0,
-    hides_a_failover_from_transactions: 8,
+    hides_a_failover_from_transactions: 14,
     reports_an_unknown_outcome_as_lost: 0,
 }
 #: Few random runs catch this mutant, so its seed is for `run_missed_pack`.
