@@ -36,11 +36,13 @@ from raftstorage.proto.addresses import UNIX_PREFIX
 from raftstorage.proto.util.event_loop import new_event_loop
 from raftstorage.proto.util.malloc import keep_freed_memory
 from raftstorage.proto.util.open_files import raise_open_files_limit
+from raftstorage.proto.util.overrides import override
 
 
 class _PrivateOptions(NodeOptions):
     """The options of a node that has no network address."""
 
+    @override
     def _check_addresses(self) -> None:
         """Accept a Unix socket as `listen`."""
 
@@ -52,10 +54,12 @@ class _PrivateOptions(NodeOptions):
 class _PrivateNode(Node):
     """A node that waits for its only client indefinitely, and leaves a directory as small as an embedded one."""
 
+    @override
     def _read_service_settings(self) -> ServiceSettings:
         return replace(super()._read_service_settings(), expires_uploads=False)
 
     @contextmanager
+    @override
     def _open_durable_state(self) -> Iterator[DurableState]:
         directory = self._directory
         with open_durable_state(

@@ -18,6 +18,7 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X
 from cryptography.hazmat.primitives.ciphers.aead import ChaCha20Poly1305
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
+from raftstorage.proto.util.overrides import override
 
 FILE_KEY_BYTES = NONCE_BYTES = TAG_BYTES = 16
 CHUNK_BYTES = 64 << 10
@@ -149,6 +150,7 @@ class Encryptor(_ChunkStream):
 
     _input_chunk_bytes = CHUNK_BYTES
 
+    @override
     def _transform(self, chunk: bytes | memoryview, nonce: bytes) -> bytes:
         return self._cipher.encrypt(nonce, chunk, None)
 
@@ -158,6 +160,7 @@ class Decryptor(_ChunkStream):
 
     _input_chunk_bytes = ENCRYPTED_CHUNK_BYTES
 
+    @override
     def _transform(self, chunk: bytes | memoryview, nonce: bytes) -> bytes:
         try:
             data = self._cipher.decrypt(nonce, chunk, None)

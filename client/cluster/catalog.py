@@ -22,6 +22,7 @@ from raftstorage.proto.transport.admin_channels import AdminChannel, ReportedMem
 from raftstorage.proto.transport.channels import ACCESS_DENIED_CODES, CommandAccess, resolve_access
 from raftstorage.proto.transport.errors import NotSent
 from raftstorage.proto.transport.tls import Access, TlsError
+from raftstorage.proto.util.overrides import override
 
 from .admin_call import AdminCall, FailedRound
 from .loop import run_coroutine
@@ -154,6 +155,7 @@ class _CatalogCall(AdminCall[pb.DatabasesReply]):
         self._leaders: dict[str, ReportedMember] = {}  # by advertised address
         self._is_outcome_unknown = False
 
+    @override
     def _try_round(self) -> pb.DatabasesReply | FailedRound:
         return run_coroutine(self._try_nodes())
 
@@ -206,9 +208,11 @@ class _CatalogCall(AdminCall[pb.DatabasesReply]):
             _, details = self._errors[address]
         self._errors[address] = error.code(), details
 
+    @override
     def _may_have_changed(self) -> bool:
         return self._is_change and self._is_outcome_unknown
 
+    @override
     def _create_error(self, last: FailedRound) -> Exception:
         if self._may_have_changed():
             return CatalogOutcomeUnknown(

@@ -8,6 +8,7 @@ from raftstorage.client.errors import ClientDisconnected, ClusterError, RequestR
 from raftstorage.client.routing.payload import Body
 from raftstorage.client.routing.retry import OVERLOAD_REASONS, UNKNOWN_OUTCOME_REASONS, Send, error_after_send
 from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.util.overrides import override
 
 from .cluster import Cluster
 from .embedded.local_node import LocalNode
@@ -96,6 +97,7 @@ class EmbeddedCluster(Cluster):
                 raise error_after_send(error, transaction_id, body, rollback_count) from error
             raise
 
+    @override
     def _send_inline(self, send: Send, timeout: float) -> pb.Event | None:
         """See `Cluster._send_inline`."""
         if (node := self.local_node) is None:

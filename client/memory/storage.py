@@ -33,6 +33,7 @@ from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.records import references
 from raftstorage.proto.tids import AFTER_ALL_TIDS, Z64, next_tid, timestamp_tid
 from raftstorage.proto.util.forks import check_fork
+from raftstorage.proto.util.overrides import override
 
 _storage_numbers = itertools.count(1)
 
@@ -232,6 +233,7 @@ class MemoryStorage(BaseStorage):
         """Return True, because the storage supports undo."""
         return True
 
+    @override
     def _iter_undoable(self, wanted: int) -> Iterator[dict[str, Any]]:
         with self._lock:
             heads = [
@@ -276,6 +278,7 @@ class MemoryStorage(BaseStorage):
                 self._commit_lock.release()
             raise
 
+    @override
     def _require_active(self, transaction: Any) -> _ActiveTransaction:
         active = self._active
         if active is None or active.transaction is not transaction:

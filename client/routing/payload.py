@@ -15,6 +15,7 @@ from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.carried_blobs import CarriedBlob
 from raftstorage.proto.tids import Z64
 from raftstorage.proto.util.files import Spool
+from raftstorage.proto.util.overrides import override
 
 #: The rates at which even slow nodes process a large transaction. They are used to extend its timeout.
 SLOW_NODE_BYTES_PER_SECOND, SLOW_NODE_OBJECTS_PER_SECOND = 2 << 20, 2000
@@ -278,6 +279,7 @@ class SpooledParts(Parts):
         self.extra_timeout += parts.extra_timeout
         self._buffer, self._buffered_bytes = [], 0
 
+    @override
     def _serialize(self, number: int) -> bytes:
         return self._spool.read(self._offsets[number], self.sizes[number])
 

@@ -23,6 +23,7 @@ from raftstorage.node.replica.log_writer import LogWriter
 from raftstorage.node.replica.state import DriverView, Observer, Transport
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.util.extras import missing_extra_message
+from raftstorage.proto.util.overrides import override
 from raftstorage.proto.util.tracing import from_traceparent, to_traceparent
 
 if TYPE_CHECKING:
@@ -154,6 +155,7 @@ class TracedLogWriter(LogWriter):
         super().__init__(*args)
         self._tracing = tracing
 
+    @override
     def _sync(self, batch: list[Persist]) -> None:
         begin = time_ns()
         super()._sync(batch)

@@ -38,6 +38,7 @@ from raftstorage.proto.transport.channels import MAX_MESSAGE_BYTES
 from raftstorage.proto.transport.http2 import ENHANCE_YOUR_CALM, STREAM_RESET, Headers, Http2Connection, Stream
 from raftstorage.proto.transport.sockets import unix_socket
 from raftstorage.proto.transport.tls import GUEST_NAME, VALIDITY_ERRORS_BY_CODE
+from raftstorage.proto.util.overrides import override
 
 log = logging.getLogger(__name__)
 
@@ -152,6 +153,7 @@ class ServerCall(Call):
 
     __anext__ = Call.next_message
 
+    @override
     def _end_of_stream(self) -> NoReturn:
         raise StopAsyncIteration
 

@@ -19,6 +19,7 @@ from raftstorage.ops.output.errors import CommandError
 from raftstorage.proto import admin_pb2 as pb
 from raftstorage.proto.transport.admin_channels import WRONG_NODE
 from raftstorage.proto.transport.errors import NotSent, rpc_error
+from raftstorage.proto.util.overrides import override
 
 #: The first pause between two searches for the leader.
 POLL_SECONDS = 0.2
@@ -93,6 +94,7 @@ class _LeaderCall(AdminCall[Any]):
         with self._client:
             return super().run()
 
+    @override
     def _try_round(self) -> Any:
         self._has_leader = False
         self._rounds += 1
@@ -127,6 +129,7 @@ class _LeaderCall(AdminCall[Any]):
     def _choose_read_seconds(self) -> float:
         return self._choose_attempt_seconds(self._min_seconds)
 
+    @override
     def _create_error(self, last: FailedRound) -> Exception:
         if last.is_denied:
             return CommandError(f"all nodes denied access ({last.reasons})", 2)
@@ -148,6 +151,7 @@ class _LeaderCall(AdminCall[Any]):
 
 
 class _LeaderRead(_LeaderCall):
+    @override
     def _call(self, address: str, leader: pb.StatusReply) -> Any:
         return self._read(address, leader, self._method, self._request)
 
@@ -161,6 +165,7 @@ class _LeaderChange(_LeaderCall):
         self._failure, self._sent_term = "", 0
         self._new_leaders: dict[int, float] = {}  # by term: until when the leader counts as new
 
+    @override
     def _call(self, address: str, leader: pb.StatusReply) -> Any:
         if not self._first_leader.node_id:
             self._first_leader = leader
@@ -225,9 +230,11 @@ class _LeaderChange(_LeaderCall):
         now = time.monotonic()
         return self._rounds > 1 and now < self._new_leaders.setdefault(term, now + NEW_LEADER_SECONDS)
 
+    @override
     def _may_have_changed(self) -> bool:
         return bool(self._failure)
 
+    @override
     def _create_error(self, last: FailedRound) -> Exception:
         error = super()._create_error(last)
         if not self._failure:

@@ -23,6 +23,7 @@ from raftstorage.proto.addresses import UNIX_PREFIX
 from raftstorage.proto.admin_pb2 import DatabasesReply
 from raftstorage.proto.databases import is_default_name
 from raftstorage.proto.transport.channels import SOCKET_NAME
+from raftstorage.proto.util.overrides import override
 
 log = logging.getLogger(__name__)
 
@@ -152,6 +153,7 @@ class _PrivateCatalog(Catalog):
         super().__init__(address, False, CATALOG_ATTEMPT_SECONDS)
         self._has_exited = has_exited
 
+    @override
     def _call(self, method: str, request: Any, *, is_change: bool, has_quota: bool = False) -> DatabasesReply:
         while True:
             try:  # a repeated change keeps its request id, so it takes effect only once

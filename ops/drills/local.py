@@ -15,6 +15,7 @@ from raftstorage.ops.drills.proxy import Network
 from raftstorage.ops.drills.target import RECOVERY_TIMEOUT_SECONDS, Fault
 from raftstorage.ops.local import LocalCluster
 from raftstorage.ops.output.errors import CommandError
+from raftstorage.proto.util.overrides import override
 
 #: The nodes of a local cluster are assigned to these zones round-robin.
 ZONES = ("a", "b", "c")
@@ -136,6 +137,7 @@ class FaultInjectionSite(LocalSite):
         self._network = cluster.network = Network()
         self._fault_directory = cluster.fault_directory
 
+    @override
     def _start(self, stack: ExitStack) -> None:
         stack.enter_context(self._network)
         super()._start(stack)

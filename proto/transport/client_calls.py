@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 
 import grpc
 import grpc.aio
+from raftstorage.proto.util.overrides import override
 
 from . import dialing
 from .calls import EOF, Call, CallStatus, Connection, Message, status_from_headers
@@ -100,6 +101,7 @@ class ClientCall(Call):
     #: lost.
     read = Call.next_message
 
+    @override
     def _end_of_stream(self) -> Any:
         self._raise_for_status()
         return EOF

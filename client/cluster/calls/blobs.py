@@ -31,6 +31,7 @@ from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.carried_blobs import CarriedBlob
 from raftstorage.proto.util.files import MAX_UNSYNCED_TEMPORARY_BYTES, start_writeback, sync, sync_as_it_grows
 from raftstorage.proto.util.malloc import keep_freed_memory
+from raftstorage.proto.util.overrides import override
 
 from ..blob_pipe import Pipe
 from ..cluster import Cluster
@@ -204,6 +205,7 @@ class TemporarySink(FileSink):
     the disk.
     """
 
+    @override
     def _append(self, data: bytes) -> None:
         super()._append(data)
         if self.size > MAX_UNSYNCED_TEMPORARY_BYTES:

@@ -18,6 +18,7 @@ from raftstorage.client.routing.balancer import Replica
 from raftstorage.client.routing.retry import Flow, Step
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.transport.relay import Route
+from raftstorage.proto.util.overrides import override
 
 from ..loop import Result, Waiter
 from ..streams.paths import Dial, OpenSession, Stream
@@ -166,6 +167,7 @@ class LocalConnection(Connection):
             self.stream = None
             self._on_closed()
 
+    @override
     async def _open_session(self, path: str | Route) -> OpenSession:
         """Open one session in this task, because a `LocalStream` delivers events as soon as its Hello is read."""
         async with AsyncExitStack() as resources, asyncio.timeout(None) as limit:
@@ -198,6 +200,7 @@ class LocalReplicas(Replicas):
         #: Waiters for inline finishes and blob file links. Each waiting thread removes its own waiter.
         self.waiters: set[Waiter[pb.Event | None]] = set()
 
+    @override
     def _connect(self, address: str) -> None:
         environment, replica = self._environment, self.table.add(address)
         local = LocalConnection(
@@ -273,12 +276,14 @@ class LocalReplicas(Replicas):
         """
         return bool(self._runners) and not self.is_in_process
 
+    @override
     def _check(self) -> None:
         if not self._is_waiting_for_owner:
             self._checker = None
         else:
             super()._check()
 
+    @override
     def _check_leader(self, now: float, leader: Replica | None) -> None:
         """Do nothing. An embedded database has no elections, and a change of its owner is no outage."""
 
