@@ -10,7 +10,7 @@ import time
 from contextlib import suppress
 from pathlib import Path
 
-from raftstorage.node.upkeep.options import UpkeepOptions
+from raftstorage.node.upkeep.options import UpkeepOptions, resolve_links
 from raftstorage.proto.settings.upkeep import UNRESOLVED
 from raftstorage.proto.stores.locations import parse_location
 
@@ -82,10 +82,12 @@ class DirectoryMonitor:
         while not self._stopped.is_set():
             self._checking_since[option] = time.monotonic()
             obstacle = find_write_obstacle(directory)
-            # `realpath` ignores errors, so a mount that fails instead of hanging would hide its links.
-            if self.stores[option].endswith(UNRESOLVED) and (not obstacle or os.access(directory, os.F_OK)):
-                self.stores[option] = os.path.realpath(directory)
-            obstacle = obstacle if option in self._written else ""
+            if self.stores[option].endswith(UNRESOLVED):
+                self.stores[option] = resolve_links(str(directory))
+            if self.stores[option].endswith(UNRESOLVED):
+                obstacle = obstacle or HUNG
+            elif option not in self._written:
+                obstacle = ""
             if obstacle and obstacle != self._obstacles[option]:
                 log.warning("this node cannot write to its %s directory %s (%s)", option, directory, obstacle)
             self._obstacles[option], self._checking_since[option] = obstacle, None

@@ -111,6 +111,16 @@ def describe_overlap(stores: Settings) -> str:
     return f"--backup and --blob-store overlap in {known[1]}" if is_inside else ""
 
 
+def resolve_links(path: str) -> str:
+    """Return `path` without symbolic links, or with UNRESOLVED if its mount fails. Blocks on a hung mount."""
+    try:
+        return os.path.realpath(path, strict=True)
+    except (FileNotFoundError, NotADirectoryError, PermissionError):  # the file system has responded
+        return os.path.realpath(path)
+    except OSError:
+        return path + UNRESOLVED
+
+
 class _BackupBucket(BucketStore):
     purpose = Purpose("backup", allows_single_writer=True)
     variable_prefix = BACKUP_VARIABLE_PREFIX
@@ -174,7 +184,7 @@ def _normalize_settings(flags: NodeFlags) -> Settings:
 def _normalize_location(text: str) -> str:
     if isinstance(parse_location(text), Path):
         path, resolved = absolute_location(text), list[str]()
-        thread = threading.Thread(target=lambda: resolved.append(os.path.realpath(path)), daemon=True)
+        thread = threading.Thread(target=lambda: resolved.append(resolve_links(path)), daemon=True)
         thread.start()  # a hung mount blocks only this thread
         thread.join(MAX_RESOLVE_SECONDS)
         return resolved[0] if resolved else path + UNRESOLVED

@@ -18,8 +18,8 @@ FOLLOW = "follow"
 #: The state of a job on a secondary or fenced site.
 IDLE_STATE = "idle on a read-only site"
 
-#: Ends a directory's path in a node's settings while its symbolic links are unknown, because its mount hangs. Such
-#: a value differs from every resolved path, so a leader of any release deletes nothing under that option.
+#: Ends a directory's path in a node's settings while its symbolic links are unknown, because its mount hangs or
+#: fails. Such a value differs from every resolved path, so a leader of any release deletes nothing under it.
 UNRESOLVED = " (unresolved)"
 
 #: Holds the id of the process with which `raftstorage.ops.child` dies.

@@ -15,14 +15,16 @@ def upkeep(**flags):
 
 
 @contextmanager
-def hang_mount(directory):
-    """A mock of a hung mount: inside the block, `stat` waits for any path below `directory`."""
+def break_mount(directory, error=None, resolve_seconds=0.2):
+    """A mock of a mount: inside the block, `stat` hangs for any path below `directory`, or raises `error`."""
     mounted = threading.Event()
 
     def wait_first(function):
         def call(path, *arguments, **options):
             if str(path).startswith(f"{directory}/"):
                 assert threading.current_thread().daemon, "the node would wait for the mount"
+                if error:
+                    raise error
                 mounted.wait()
             return function(path, *arguments, **options)
 
@@ -30,7 +32,7 @@ def hang_mount(directory):
 
     with patch.multiple(os, stat=wait_first(os.stat), lstat=wait_first(os.lstat)):
         try:
-            with patch("raftstorage.node.upkeep.options.MAX_RESOLVE_SECONDS", 0.2):
+            with patch("raftstorage.node.upkeep.options.MAX_RESOLVE_SECONDS", resolve_seconds):
                 yield
         finally:
             mounted.set()

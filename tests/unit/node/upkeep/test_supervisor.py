@@ -36,7 +36,7 @@ from tests.support import in_process
 from tests.support.certificates import Authority
 from tests.support.in_process import start_nodes
 from tests.unit.node.databases import Hosting, write
-from tests.unit.node.upkeep.helpers import hang_mount, upkeep
+from tests.unit.node.upkeep.helpers import break_mount, upkeep
 
 pytestmark = pytest.mark.integration
 
@@ -394,7 +394,7 @@ def test_a_node_starts_on_a_hung_mount_and_resolves_its_links_later(site, tmp_pa
     (mount / "site").symlink_to(target := blobs / "site" if overlaps else tmp_path / "backup")
     flags = {"backup": f"{mount}/site", "backup_keep": "7d", "blob_store": str(blobs), "offload_after": "1"}
     site.make_heavy_jobs_due()
-    with hang_mount(mount):
+    with break_mount(mount):
         write(site.start(**flags).database("shop"), value=1)
         (finding,) = list_unwritable(site.statuses())
         assert f"backup directory {mount}/site (its file system does not respond)" in finding.text
@@ -414,7 +414,7 @@ def test_a_node_starts_on_a_hung_mount_and_resolves_its_links_later(site, tmp_pa
 
 
 def test_a_hung_blob_store_is_reported_by_a_node_that_only_reads_it(site, tmp_path):
-    with hang_mount(tmp_path / "mount"):
+    with break_mount(tmp_path / "mount"):
         write(site.start(blob_store=f"{tmp_path}/mount/blobs").database("shop"), value=1)
         assert any("cannot read its blob-store directory" in each.text for each in diagnose(site.statuses()))
 
