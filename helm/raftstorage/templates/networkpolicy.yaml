@@ -1,5 +1,5 @@
 {{- if dig "enabled" false (.Values.networkPolicy | default dict) }}
-# Restricts ingress to the nodes. Kubernetes probes are always allowed.
+# Restricts ingress to the nodes. Kubernetes always admits traffic from a pod's own machine, such as probes.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -34,6 +34,12 @@ spec:
       from:
         {{- toYaml . | nindent 8 }}
       {{- end }}
+    # Istio's ambient mode gives the probes these source addresses, so they no longer count as the machine's.
+    - ports:
+        - port: {{ include "raftstorage.probePort" . }}
+      from:
+        - ipBlock: {cidr: 169.254.7.127/32}
+        - ipBlock: {cidr: "fd16:9254:7127:1337:ffff:ffff:ffff:ffff/128"}
 {{- if include "raftstorage.backupEnabled" . }}
 ---
 # Allows backup pods to reach the nodes, DNS and their object store, even in a namespace that denies egress by default.

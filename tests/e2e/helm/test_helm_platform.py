@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 import yaml
 
-from tests.support.helm.charts import ROOT, Manifests, one, parse, template
+from tests.support.helm.charts import ROOT, Manifests, one, parse, stateful_set, template
 from tests.unit.helm.prometheus import promtool
 
 NAME = "demo-raftstorage"
@@ -22,8 +22,17 @@ def test_a_mesh_passes_grpc_on_as_tcp_and_is_admitted(helm: str) -> None:
     manifests = parse(template(helm, ["readReplicas.count=1", "networkPolicy.enabled=true"]))
     ports = [port for (kind, _), each in manifests.items() if kind == "Service" for port in each["spec"]["ports"]]
     assert [port.get("appProtocol") for port in ports if port["name"] == "grpc"] == ["tcp"] * 5
-    rules = one(manifests, "NetworkPolicy")["spec"]["ingress"]
+    *rules, _probes = one(manifests, "NetworkPolicy")["spec"]["ingress"]
     assert [[each["port"] for each in rule["ports"]] for rule in rules] == [["grpc", 4143, 15008], ["metrics"]]
+
+
+@pytest.mark.parametrize("sets", [["readReplicas.count=1"], ["tls.issuer.name=ca"]])
+def test_the_probes_are_admitted_from_the_address_of_ambient_mode(helm: str, sets: list[str]) -> None:
+    manifests = parse(template(helm, [*sets, "networkPolicy.enabled=true"]))
+    (container,) = stateful_set(manifests)["spec"]["template"]["spec"]["containers"]
+    rule = one(manifests, "NetworkPolicy")["spec"]["ingress"][-1]
+    assert rule["ports"] == [{"port": container["startupProbe"]["grpc"]["port"]}]
+    assert {"ipBlock": {"cidr": "169.254.7.127/32"}} in rule["from"]
 
 
 @pytest.mark.parametrize("change", ["databases={shop,blog}", "quotas.shop=2Gi"])
