@@ -98,8 +98,8 @@ class Security:
         self._tokens = TokenFile(tokens)
         self._probes = probes
         self._revoked = None if files is None else RevocationList(files.crl)
-        # What the certificate has lacked ever since the start. A renewal that also lacks it changes nothing.
-        self._always_missing = self._list_missing()
+        # What the certificate in use lacks. A renewal that also lacks it changes nothing.
+        self._missing = self._list_missing()
         self._authorizer = Authorizer(self._tokens, plain=plain, revoked=self._revoked)
         # The latest result of `find_certificate_problem`, and the state of the files and the clock that it is for.
         self._certificate_problem = ""
@@ -171,11 +171,12 @@ class Security:
         return missing | {f"the host name {self._host}"} if lacks_host(self.files, self._host) else missing
 
     def _find_loss(self) -> str:
-        """Return why the certificate in the files would lock this node out of its cluster, or ""."""
+        """Return why the certificate in the files would lock this node out, or "", in which case it is loaded."""
         missing = self._list_missing()
-        self._always_missing &= missing
-        lost = sorted(missing - self._always_missing)
-        return f"it lacks {' and '.join(lost)}" if lost and self.has_peers else ""
+        if self.has_peers and (lost := missing - self._missing):
+            return f"it lacks {' and '.join(sorted(lost))}"
+        self._missing = missing
+        return ""
 
     def has_unusable_certificate(self) -> bool:
         """Return whether `problems` would report the certificate after the next connection. Thread-safe."""

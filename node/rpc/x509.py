@@ -182,7 +182,7 @@ def lacks_peer_role(files: TlsFiles) -> bool:
         names = own.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     except x509.ExtensionNotFound:
         return True
-    except (ValueError, x509.InvalidVersion, x509.DuplicateExtension, x509.UnsupportedGeneralNameType):
+    except Exception:  # `cryptography` raises many types for an extension that OpenSSL accepts
         return False
     return "peer" not in roles_from_uris(names.get_values_for_type(x509.UniformResourceIdentifier))
 

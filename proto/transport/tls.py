@@ -285,8 +285,8 @@ class Reloader(Generic[T]):
 
     If the new files cannot be used, the old certificate stays in use and `problem` gives the reason. With
     `log_warnings`, the reason is also logged. A node (`is_node`) never replaces a certificate that its peers
-    accept with a certificate that they would reject. `find_loss` returns why files that verify must not replace
-    the current ones, or "".
+    accept with a certificate that they would reject. `find_loss` is the last check of new files. It returns why
+    they must not replace the current files, or "".
     """
 
     def __init__(
@@ -324,13 +324,12 @@ class Reloader(Generic[T]):
                 if self._is_node or self._current is not None:
                     reason = diagnose_own_certificate(self._files, as_server=self._is_node, peers=self._is_node)
                 if self._current is not None:
-                    loss = self._find_loss()
+                    is_fatal = self._accepted_by_peers or reason.endswith(VALIDITY_ERRORS)
+                    refusal = reason if reason and is_fatal else self._find_loss()
                     if self._files.signature() != signature:  # the files changed while they were being read
                         return self._current[1]
-                    if reason and (self._accepted_by_peers or reason.endswith(VALIDITY_ERRORS)):
-                        raise TlsError(reason)
-                    if loss:
-                        raise TlsError(loss)
+                    if refusal:
+                        raise TlsError(refusal)
             except (TlsError, OSError) as error:
                 if self._current is None:
                     raise

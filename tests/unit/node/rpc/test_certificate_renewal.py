@@ -11,7 +11,8 @@ from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
-from cryptography.x509.oid import ExtendedKeyUsageOID
+from cryptography import x509
+from cryptography.x509.oid import ExtendedKeyUsageOID, ExtensionOID
 from raftstorage.node.rpc.tls import Security
 from raftstorage.ops.admin.polling import StatusClient
 from raftstorage.proto.transport.tls import TlsFiles, client_access
@@ -67,6 +68,30 @@ def test_a_renewal_is_refused_only_if_it_loses_what_peers_need(tmp_path, host, v
     assert [old is new for old, new in zip(before, after, strict=True)] == [is_refused] * 3
     refusals = [each for each in security.problems() if each.startswith("cannot load the new certificate")]
     assert [loss in each for each in refusals] == [True] * is_refused
+
+
+@pytest.mark.parametrize("was_alone", [False, True])
+def test_a_renewal_is_compared_with_the_certificate_in_use(tmp_path, was_alone):
+    """The certificate in use lacks the host name, although the files had it at one time."""
+    authority = CompanyAuthority()
+    files = TlsFiles.from_directory(issue(authority, tmp_path, "peer a.test" if was_alone else "peer b.test"))
+    security = Security(files, host="a.test", has_peers=not was_alone)
+    if was_alone:
+        issue(authority, tmp_path, "peer b.test")
+    else:
+        authority.issue(tmp_path, "peer", hosts=["a.test"], begins=1)  # refused, because it is not yet valid
+    before, security.has_peers = security._current_context(), True
+    issue(authority, tmp_path, "peer b.test")
+    assert security._current_context() is not before and not security.access.material.problem
+
+
+def test_a_node_starts_with_an_extension_that_only_openssl_can_parse(tmp_path, monkeypatch):
+    name_as_bit_string = bytes.fromhex("3012a410300e310c300a06035504030303004142")
+    odd = x509.UnrecognizedExtension(ExtensionOID.ISSUER_ALTERNATIVE_NAME, name_as_bit_string)
+    authority, sign = Authority(), x509.CertificateBuilder.sign
+    monkeypatch.setattr(x509.CertificateBuilder, "sign", lambda to, *by: sign(to.add_extension(odd, False), *by))
+    files = TlsFiles.from_directory(authority.issue(tmp_path, "peer"))
+    assert not Security(files, host="localhost", has_peers=True).problems()
 
 
 def test_a_node_that_starts_without_its_role_reports_that(tmp_path):
