@@ -10,6 +10,7 @@ import logging
 import ssl
 import time
 from contextvars import ContextVar
+from functools import lru_cache
 from pathlib import Path
 from typing import Any
 
@@ -164,11 +165,7 @@ class Security:
         return self._authorizer.list_client_certificates()
 
     def _list_missing(self) -> set[str]:
-        """Return what the certificate in the files lacks, of what other nodes require."""
-        if self.files is None:
-            return set()
-        missing = {PEER_ROLE} if lacks_peer_role(self.files) else set()
-        return missing | {f"the host name {self._host}"} if lacks_host(self.files, self._host) else missing
+        return set() if self.files is None else _read_missing(self.files, self._host, self.files.signature())
 
     def _find_loss(self) -> str:
         """Return why the certificate in the files would lock this node out, or "", in which case it is loaded."""
@@ -248,6 +245,13 @@ EXPOSED_PORT_WARNING = format_problem(
     "anyone who can reach this node's port can read and change all data",
     "use --tls, or --insecure if this is intended (see docs/operations/security.md)",
 )
+
+
+@lru_cache(maxsize=1)  # every `Reloader` asks, and the handshake blocks the event loop
+def _read_missing(files: TlsFiles, host: str, _state: object) -> set[str]:
+    """Return what the certificate lacks, of what other nodes require. Do not modify the result."""
+    missing = {PEER_ROLE} if lacks_peer_role(files) else set()
+    return missing | {f"the host name {host}"} if lacks_host(files, host) else missing
 
 
 def _describe_unloadable(what: str, cause: str) -> str:

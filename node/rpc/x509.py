@@ -178,7 +178,7 @@ def lacks_peer_role(files: TlsFiles) -> bool:
     from cryptography import x509
 
     try:
-        own = x509.load_pem_x509_certificate(files.read().certificate)
+        own = x509.load_pem_x509_certificate(files.certificate.read_bytes() if files.certificate else b"")
         names = own.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
     except x509.ExtensionNotFound:
         return True

@@ -94,6 +94,15 @@ def test_a_node_starts_with_an_extension_that_only_openssl_can_parse(tmp_path, m
     assert not Security(files, host="localhost", has_peers=True).problems()
 
 
+def test_a_renewal_blocks_the_event_loop_for_only_one_check_of_the_name(tmp_path, monkeypatch):
+    authority = Authority()
+    security = Security(TlsFiles.from_directory(authority.issue(tmp_path, "peer")), host="localhost")
+    monkeypatch.setattr("raftstorage.node.rpc.tls.lacks_host", check := Mock(return_value=False))
+    authority.issue(tmp_path, "peer")
+    security._current_context()
+    assert check.call_count == 1
+
+
 def test_a_node_that_starts_without_its_role_reports_that(tmp_path):
     files = TlsFiles.from_directory(issue(CompanyAuthority(), tmp_path, "localhost"))
     security = Security(files, host="localhost")
