@@ -24,9 +24,8 @@ from itertools import groupby
 from typing import cast
 
 from raftstorage.node.engine.types import OidSequence, TransactionChanges
-from raftstorage.node.service.session import ClientSession, LargeInvalidation
+from raftstorage.node.service.session import AddEpochs, ClientSession, LargeInvalidation
 from raftstorage.proto import storage_pb2 as pb
-from raftstorage.proto.epochs import Epoch
 
 #: The interval between batches. It leaves a margin below the documented delay of 50 ms.
 BATCH_SECONDS = 0.045
@@ -48,7 +47,8 @@ class InvalidationLog:
     runs while every session is up to date.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, add_epochs: AddEpochs) -> None:
+        self._add_epochs = add_epochs
         self.idle_after_messages = IDLE_AFTER_MESSAGES
         self._loop = asyncio.get_running_loop()
         self._sessions: dict[ClientSession, None] = {}
@@ -81,22 +81,17 @@ class InvalidationLog:
         if not self._sessions:
             self._clear()
 
-    def append(self, changes: Sequence[TransactionChanges], epoch: Epoch) -> None:
-        """Add newly applied transactions. Only in-process sessions receive them immediately.
-
-        `epoch` is the last transaction's epoch. Messages always end with the last entry of the log.
-        """
+    def append(self, changes: Sequence[TransactionChanges]) -> None:
+        """Add newly applied transactions. Only in-process sessions receive them immediately."""
         for tid, oids in changes:
             if not isinstance(oids, tuple):
-                self._send_large(tid, LargeInvalidation(tid, oids))
+                self._send_large(tid, LargeInvalidation(tid, oids, self._add_epochs))
                 continue
             for session, invalidate in self._in_process.items():
                 if session.after_tid < tid:
                     invalidate(tid, oids)
             if self._sessions:
                 message = pb.Invalidations()
-                if tid == changes[-1][0]:
-                    message.epoch, message.epoch_start = epoch.id, epoch.tid
                 message.transactions.add(tid=tid, oids=oids)
                 entry = message.SerializeToString()
                 self._tids.append(tid)
@@ -142,7 +137,9 @@ class InvalidationLog:
         position = bisect_right(tids, session.after_tid)
         if position not in self._messages:
             batch = pb.EventBatch()
-            batch.events.add().invalidations.MergeFromString(b"".join(self._entries[position:]))
+            message = batch.events.add().invalidations
+            message.MergeFromString(b"".join(self._entries[position:]))
+            self._add_epochs(message)
             self._messages[position] = batch.events[0], batch.SerializeToString()
         event, serialized = self._messages[position]
         session.after_tid = tids[-1]
@@ -193,18 +190,14 @@ class InvalidationLog:
 
 
 def queue_missed_invalidations(
-    changes: Sequence[TransactionChanges], session: ClientSession, epoch: Epoch
+    changes: Sequence[TransactionChanges], session: ClientSession, add_epochs: AddEpochs
 ) -> None:
-    """Queue invalidations from the engine for a session that is not live yet.
-
-    `changes` must be in tid order, and `epoch` is the last one's epoch.
-    """
+    """Queue invalidations from the engine for a session that is not live yet. `changes` must be in tid order."""
     for is_small, group in groupby(changes, lambda change: isinstance(change[1], tuple)):
         if is_small:
             message = pb.Invalidations(transactions=[pb.Invalidation(tid=tid, oids=oids) for tid, oids in group])
-            if message.transactions[-1].tid == changes[-1][0]:
-                message.epoch, message.epoch_start = epoch.id, epoch.tid
+            add_epochs(message)
             session.put(pb.Event(invalidations=message))
         else:
             for tid, oids in group:
-                session.put_large_invalidation(LargeInvalidation(tid, cast("OidSequence", oids)))
+                session.put_large_invalidation(LargeInvalidation(tid, cast("OidSequence", oids), add_epochs))

@@ -13,6 +13,7 @@ from raftstorage.node.replica.database import DatabaseDriver
 from raftstorage.node.replica.driver import LeadershipLost
 from raftstorage.node.service.responses import Responder
 from raftstorage.node.service.session import ClientSession
+from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.epochs import UNRECORDED, Epoch
 from raftstorage.proto.tids import Z64
 
@@ -37,6 +38,15 @@ def find_epoch(engine: Engine, tid: bytes) -> Epoch:
         if each.tid < tid:
             return each
     return Epoch(UNRECORDED, Z64, 0)
+
+
+def add_epochs(engine: Engine, message: pb.Invalidations) -> None:
+    """Add the epochs of its transactions to `message`."""
+    first, tid = message.transactions[0].tid, message.transactions[-1].tid
+    while tid >= first:
+        epoch = find_epoch(engine, tid)
+        message.epochs.add(id=epoch.id, tid=(tid := epoch.tid))
+    message.epoch = message.epochs[0].id
 
 
 class RollbackDetector:

@@ -48,6 +48,9 @@ _OVERHEAD = 16
 #: because the invalidation's events are only built when they are sent.
 _PIECES_BYTES = 64 << 10
 
+#: Adds the epochs of its transactions to a message.
+AddEpochs = Callable[[pb.Invalidations], None]
+
 
 class LargeInvalidation:
     """The invalidations of one large transaction, as a sequence of events that all sessions share.
@@ -55,9 +58,10 @@ class LargeInvalidation:
     Only the pieces that are being sent are in memory, and a slow session does not delay other sessions.
     """
 
-    def __init__(self, tid: bytes, oids: OidSequence) -> None:
+    def __init__(self, tid: bytes, oids: OidSequence, add_epochs: AddEpochs) -> None:
         self._tid = tid
         self._oids = oids
+        self._add_epochs = add_epochs
         self._cache: deque[tuple[int, pb.Event]] = deque(maxlen=CACHED_PIECES)
 
     def __len__(self) -> int:
@@ -74,6 +78,8 @@ class LargeInvalidation:
         event = pb.Event()
         invalidation = event.invalidations.transactions.add(tid=self._tid, more=number < len(self) - 1)
         invalidation.oids.extend(self._oids_of(number))
+        if not invalidation.more:
+            self._add_epochs(event.invalidations)
         self._cache.append((number, event))
         return event
 

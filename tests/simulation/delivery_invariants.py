@@ -11,7 +11,6 @@ from raftstorage.node.engine.types import TransactionChanges
 from raftstorage.node.service.invalidations import InvalidationLog
 from raftstorage.node.service.session import ClientSession
 from raftstorage.proto import storage_pb2 as pb
-from raftstorage.proto.epochs import Epoch
 
 #: The documented limit of the delay.
 MAX_DELAY_SECONDS = 0.05
@@ -46,9 +45,9 @@ class DeliveryMonitor:
         session._put = observe  # type: ignore[method-assign]
         self._subscribe(session)
 
-    def append(self, changes: Sequence[TransactionChanges], epoch: Epoch) -> None:
+    def append(self, changes: Sequence[TransactionChanges]) -> None:
         """Check that the log has no gap, which a commit response could pass on to a client."""
-        self._append(changes, epoch)
+        self._append(changes)
         self._applied += [tid for tid, _ in changes]
         if (tids := self._log._tids) and tids != self._applied[-len(tids) :]:
             self._report("has a gap in its invalidation log")

@@ -5,7 +5,7 @@ A mock stands in for the diverged node: the tests put its transaction into the c
 
 import asyncio
 import random
-from contextlib import closing
+from contextlib import closing, nullcontext
 from functools import partial
 from unittest.mock import Mock
 
@@ -22,12 +22,14 @@ from raftstorage.client.errors import ClusterRolledBack
 from raftstorage.client.routing import reads
 from raftstorage.client.routing.handshake import Reconnect
 from raftstorage.client.routing.retry import Response
-from raftstorage.proto import MAX_PART_BYTES
+from raftstorage.node.service.rollback_detection import add_epochs
+from raftstorage.proto import MAX_PART_BYTES, PROTOCOL_VERSION
 from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.epochs import Epoch
 from raftstorage.proto.tids import next_tid
 from ZODB.MappingStorage import MappingStorage
 from ZODB.POSException import ConflictError
-from ZODB.utils import p64
+from ZODB.utils import p64, u64
 
 from tests.unit.node.databases import Hosting, write
 
@@ -110,14 +112,17 @@ def test_no_way_to_commit_builds_on_a_discarded_transaction(nodes, prepare, evid
 # ---- the client's checks -----------------------------------------------------------------------------------
 
 
+def create_replicas(loop, queue):
+    metrics = Metrics("test", CollectorRegistry())
+    return Replicas([], Environment(loop, random.Random(0)), queue, metrics, client_id="")
+
+
 @pytest.fixture
 def client():
     """A client at tid 20 of the epoch "ours", and its mock connection, whose stream is at tid 10."""
     with closing(asyncio.new_event_loop()) as loop:
         queue = InvalidationQueue()
-        replicas = Replicas(
-            [], Environment(loop, random.Random(0)), queue, Metrics("test", CollectorRegistry()), client_id=""
-        )
+        replicas = create_replicas(loop, queue)
         replicas.resume(p64(10), "")
         source, checked = (Mock(replica=replicas.table.add(each), partial_oids=[]) for each in ("a:1", "b:1"))
         source.replica.stream_tid = checked.replica.stream_tid = p64(10)
@@ -125,16 +130,18 @@ def client():
         yield replicas, checked, queue
 
 
-def invalidations(tids, epoch=b"", start=None):
+def invalidations(tids, epoch=b"", start=None, earlier=()):
     message = pb.Invalidations(transactions=[{"tid": p64(each)} for each in tids], epoch=epoch)
-    message.epoch_start = b"" if start is None else p64(start)
+    for each, low in () if start is None else ((epoch, start), *earlier):
+        message.epochs.add(id=each, tid=p64(low))
     return pb.Event(invalidations=message)
 
 
 @pytest.mark.parametrize(
     ("tids", "epoch", "start", "is_accepted"),
     [
-        pytest.param([15], b"other", 10, True, id="still behind"),
+        pytest.param([15], b"ours", 5, True, id="still behind"),
+        pytest.param([15], b"other", 10, False, id="behind, but in another epoch"),
         pytest.param([15, 20, 30], b"ours", 5, True, id="the same history"),
         pytest.param([20, 30], b"next", 20, True, id="a failover in the batch"),
         pytest.param([20, 30], b"next", None, True, id="the same from an older node"),
@@ -150,9 +157,95 @@ def test_a_stream_must_have_the_clients_last_transaction(client, tids, epoch, st
     if is_accepted:
         replicas.on_event(connection, invalidations(tids, epoch, start))
     else:
-        with pytest.raises(Reconnect, match="lacks a transaction"):
+        with pytest.raises(Reconnect, match=r"lacks a transaction|another history"):
             replicas.on_event(connection, invalidations(tids, epoch, start))
     assert queue.latest == p64(max(20, *tids) if is_accepted else 20)
+
+
+@pytest.mark.parametrize(("earlier", "is_accepted"), [(b"ours", True), (b"", True), (b"other", False)])
+def test_every_epoch_of_a_batch_is_checked(client, earlier, is_accepted):
+    replicas, connection, _ = client
+    with nullcontext() if is_accepted else pytest.raises(Reconnect):
+        replicas.on_event(connection, invalidations([20, 30], b"next", 20, [(earlier, 10)]))
+
+
+def test_a_stream_is_not_refused_for_what_its_handshake_has_accepted(client):
+    """A restore can bring the client's transactions back in another epoch."""
+    replicas, connection, queue = client
+    connection.replica.stream_tid = p64(20)
+    replicas.on_event(connection, invalidations([30], b"restored", 10))
+    assert queue.latest == p64(30)
+
+
+def welcome(replicas, connection, tid, epoch, checked=b""):
+    connection.after_tid = connection.epoch_tid = checked
+    message = pb.Welcome(protocol_version=PROTOCOL_VERSION, last_tid=p64(tid), epoch=epoch)
+    replicas.on_connected(connection, message)
+
+
+@pytest.mark.parametrize(
+    ("tid", "epoch", "checked", "is_accepted"),
+    [
+        pytest.param(5, b"earlier", b"", True, id="before the known epochs"),
+        pytest.param(15, b"ours", p64(30), True, id="lagging"),
+        pytest.param(15, b"other", p64(30), False, id="lagging and diverged"),
+        pytest.param(30, b"other", b"", False, id="an equal tid"),
+        pytest.param(30, b"restored", p64(30), True, id="the node has decided"),
+    ],
+)
+def test_a_node_that_could_not_check_the_clients_epoch_is_checked(client, tid, epoch, checked, is_accepted):
+    replicas, connection, _ = client
+    connection.replica.stream_tid = p64(20)
+    replicas.on_event(connection, invalidations([30], b"next", 20))
+    with nullcontext() if is_accepted else pytest.raises(Reconnect, match="another history"):
+        welcome(replicas, connection, tid, epoch, checked)
+
+
+@pytest.mark.parametrize("epoch", [b"ours", b"other"])
+def test_an_opening_client_keeps_only_one_side_of_a_revert(epoch):
+    with closing(asyncio.new_event_loop()) as loop:
+        replicas = create_replicas(loop, InvalidationQueue())
+        first, second = (Mock(replica=replicas.table.add(each)) for each in ("a:1", "b:1"))
+        replicas.connections.update({"a:1": first, "b:1": second})
+        welcome(replicas, first, 20, b"ours")
+        welcome(replicas, second, 20, epoch)
+        assert first.discard_session.called is (epoch != b"ours")
+        replicas.resume(p64(20), "")
+        assert replicas.hello().epoch == epoch
+
+
+def draw_history(rng, prefix, name):
+    """Continue a model history, whose item `tid - 1` is the epoch of transaction `tid`, under new leaders."""
+    history = list(prefix)
+    for number in range(rng.randint(1, 3)):
+        history += [Epoch(b"%b%d" % (name, number), p64(len(history)), 0)] * rng.randint(1, 3)
+    return history
+
+
+def test_a_stream_is_refused_exactly_if_it_contradicts_what_the_client_has_taken():
+    """Both sides of a revert count up from the same tid, and two mock nodes stream them in random batches."""
+    rng, refusals = random.Random(0), 0
+    with closing(asyncio.new_event_loop()) as loop:
+        for _ in range(100):
+            replicas, taken, common = create_replicas(loop, InvalidationQueue()), [], draw_history(rng, [], b"old")
+            replicas.resume(p64(0), "")
+            kept = common + common[-1:] * rng.randint(0, 2)
+            sides = [draw_history(rng, kept, b"a"), draw_history(rng, rng.choice((kept, common)), b"b")]
+            streams = [(Mock(replica=replicas.table.add(at), partial_oids=[]), rng.choice(sides)) for at in "xy"]
+            while streams:
+                connection, history = stream = rng.choice(streams)
+                start = u64(connection.replica.stream_tid)
+                end = rng.randint(start + 1, len(history))
+                event = invalidations(range(start + 1, end + 1))
+                add_epochs(Mock(epochs=Mock(history=list(dict.fromkeys(history)))), event.invalidations)
+                is_refused = any(mine != theirs for mine, theirs in zip(taken, history[:end], strict=False))
+                with pytest.raises(Reconnect) if is_refused else nullcontext():
+                    replicas.on_event(connection, event)
+                    taken += history[len(taken) : end]
+                if is_refused or end == len(history):
+                    streams.remove(stream)
+                refusals += is_refused
+    assert 20 < refusals < 80
 
 
 def test_an_epoch_beyond_the_first_tid_is_forgotten(client):

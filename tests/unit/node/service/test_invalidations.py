@@ -11,14 +11,12 @@ from raftstorage.node.service.invalidations import IDLE_AFTER_MESSAGES, Invalida
 from raftstorage.node.service.session import ClientSession
 from raftstorage.node.service.settings import ServiceSettings
 from raftstorage.proto import storage_pb2 as pb
-from raftstorage.proto.epochs import UNRECORDED, Epoch
 
 from tests.unit.node.service.harness import oid, run, world
 
 #: The last transaction that an idle client receives immediately. The first one is sent as a batch.
 LAST_IMMEDIATE = IDLE_AFTER_MESSAGES + 1
 NOTICE = "notice"
-NO_EPOCH = Epoch(UNRECORDED, b"", 0)
 
 
 @pytest.fixture(autouse=True)
@@ -37,7 +35,7 @@ def subscribe(log: InvalidationLog, *, can_catch_up: bool = True) -> ClientSessi
 def apply(log: InvalidationLog, first: int, last: int, *, is_leader: bool = True) -> None:
     """Apply and publish the transactions with these tids one by one."""
     for number in range(first, last + 1):
-        log.append([(oid(number), (oid(1),))], NO_EPOCH)
+        log.append([(oid(number), (oid(1),))])
         log.publish(is_leader=is_leader)
 
 
@@ -57,7 +55,7 @@ def one_by_one(first: int, last: int) -> list[object]:
 
 @run
 async def test_an_idle_client_is_notified_and_then_receives_batches() -> None:
-    log = InvalidationLog()
+    log = InvalidationLog(mock.Mock())
     idle, other_idle, earlier_release = subscribe(log), subscribe(log), subscribe(log, can_catch_up=False)
     apply(log, 1, 40)
     assert received(idle) == received(other_idle) == [*one_by_one(1, LAST_IMMEDIATE), NOTICE]
@@ -71,7 +69,7 @@ async def test_an_idle_client_is_notified_and_then_receives_batches() -> None:
 
 @run
 async def test_a_follower_batches_for_an_earlier_release_until_it_leads() -> None:
-    log = InvalidationLog()
+    log = InvalidationLog(mock.Mock())
     session = subscribe(log, can_catch_up=False)
     apply(log, 1, 40, is_leader=False)
     assert received(session) == one_by_one(1, LAST_IMMEDIATE)
@@ -81,7 +79,7 @@ async def test_a_follower_batches_for_an_earlier_release_until_it_leads() -> Non
 
 @run
 async def test_infrequent_commits_are_never_delayed() -> None:
-    log = InvalidationLog()
+    log = InvalidationLog(mock.Mock())
     session = subscribe(log)
     with mock.patch.object(invalidations, "BATCH_SECONDS", 0.0):
         apply(log, 1, 40)
@@ -91,7 +89,7 @@ async def test_infrequent_commits_are_never_delayed() -> None:
 
 @run
 async def test_transactions_that_a_client_has_seen_on_another_node_are_skipped() -> None:
-    log = InvalidationLog()
+    log = InvalidationLog(mock.Mock())
     session = subscribe(log)
     session.after_tid = oid(2)
     apply(log, 1, 4)
@@ -100,7 +98,7 @@ async def test_transactions_that_a_client_has_seen_on_another_node_are_skipped()
 
 @run
 async def test_the_log_is_bounded_and_empty_without_sessions() -> None:
-    log = InvalidationLog()
+    log = InvalidationLog(mock.Mock())
     session = subscribe(log)
     with mock.patch.object(invalidations, "MAX_PENDING_BYTES", 1000):
         apply(log, 1, 1000)
@@ -112,13 +110,13 @@ async def test_the_log_is_bounded_and_empty_without_sessions() -> None:
 
 @run
 async def test_a_commit_response_includes_what_its_client_is_missing() -> None:
-    log = InvalidationLog()
+    log = InvalidationLog(mock.Mock())
     session = subscribe(log)
     apply(log, 1, 2)
     assert received(session) == [[1], [2]]
     session.defers_invalidations = True
     apply(log, 3, 3)
-    log.append([(oid(4), (oid(1),)), (oid(5), (oid(1),))], NO_EPOCH)
+    log.append([(oid(4), (oid(1),)), (oid(5), (oid(1),))])
     session.defers_invalidations = False
     committed = pb.Committed(tid=oid(4), previous=oid(3))
     log.complete_response(session, committed, known=oid(2))
@@ -133,11 +131,11 @@ async def test_a_commit_response_includes_what_its_client_is_missing() -> None:
 def test_the_stream_delivers_what_a_response_cannot_include(case: str) -> None:
     @run
     async def test() -> None:
-        log = InvalidationLog()
+        log = InvalidationLog(mock.Mock())
         session = subscribe(log, can_catch_up=case != "earlier release")
         session.writes.items = int(case == "more commits")
         apply(log, 2, 2)
-        log.append([(oid(3), (oid(1),) * (2000 if case == "too large" else 1)), (oid(4), (oid(1),))], NO_EPOCH)
+        log.append([(oid(3), (oid(1),) * (2000 if case == "too large" else 1)), (oid(4), (oid(1),))])
         committed = pb.Committed(tid=oid(4), previous=b"" if case == "retry" else oid(3))
         log.complete_response(session, committed, known=oid(1 if case == "no longer in the log" else 2))
         assert not committed.invalidations

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator, Sequence
 from typing import Any
+from unittest import mock
 
 import grpc
 import pytest
@@ -12,6 +13,7 @@ from raftstorage.client.cluster.streams.session import Stream
 from raftstorage.node.engine.schema import OIDS_PER_PAGE
 from raftstorage.node.service.session import PIECE_PAGES, LargeInvalidation
 from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.epochs import Epoch
 
 from tests.support.engine_commands import change, in_fragments, p64
 from tests.unit.node.replica.driver_cluster import until
@@ -66,6 +68,30 @@ async def test_pieces_arrive_in_order_and_before_responses_that_reflect_them() -
             (tid, OIDS, False),
             (next_tid, OIDS, False),
         ], "a client that does not support pieces must get one message per commit"
+
+
+@pytest.mark.parametrize("is_live", [True, False])
+@run
+async def test_each_complete_message_has_the_epochs_of_its_transactions(is_live: bool) -> None:
+    """A mock history gives each transaction its own epoch."""
+    async with world() as env:
+        client = env.connect()
+        if is_live:
+            await client.hello(takes_pages=True)
+        history = tuple(Epoch(p64(tid + 1), p64(tid), 0) for tid in range(3))
+        with mock.patch.object(type(env.driver.engine.epochs), "history", history):
+            env.driver.propose_many(
+                [each for tid in (1, 2) for each in in_fragments(p64(tid) * 2, tid, change(OBJECTS + tid))]
+            )
+            tid = commit_large(env, 3)
+            if not is_live:
+                await until(lambda: env.driver.engine.last_tid == tid, lambda: asyncio.sleep(0))
+                await client.hello(takes_pages=True, after_tid=p64(0))
+            await read_invalidations(client, tid)
+        for message in (event.invalidations for event in client.seen if event.invalidations.transactions):
+            tids = [each.tid for each in message.transactions if not each.more]
+            assert [each.id for each in message.epochs] == tids[::-1]
+            assert message.epoch == max(tids, default=b"")
 
 
 @run
@@ -163,7 +189,7 @@ class FakeOids:
 
 @pytest.mark.parametrize("pages", [1, PIECE_PAGES, PIECE_PAGES + 1])
 def test_every_number_of_pages(pages: int) -> None:
-    made = LargeInvalidation(p64(1), FakeOids(pages))
+    made = LargeInvalidation(p64(1), FakeOids(pages), lambda message: None)
     pieces = [made[number].invalidations.transactions[0] for number in range(len(made))]
     assert [oid for one in pieces for oid in one.oids] == [p64(number) for number in range(pages)]
     assert [one.more for one in pieces] == [True] * (len(pieces) - 1) + [False]
