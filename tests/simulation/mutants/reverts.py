@@ -25,7 +25,7 @@ def checks_no_history_at_a_vote() -> AbstractContextManager[object]:
 
 
 def lets_a_stream_skip_the_last_transaction() -> AbstractContextManager[object]:
-    return mock.patch.object(Replicas, "_check_stream", lambda self, replica, message: None)
+    return mock.patch.multiple(Replicas, _check_stream=lambda *_: None, _check_epoch=lambda *_: None)
 
 
 REVERT_MUTANTS = [
