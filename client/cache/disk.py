@@ -15,7 +15,7 @@ from __future__ import annotations
 import logging
 import os
 import sqlite3
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import closing, suppress
 from pathlib import Path
 from typing import NamedTuple
@@ -83,12 +83,14 @@ class _Metadata(NamedTuple):
         known: The tid at which the records were current.
         records: The sum of the records' checksums, which detects records left from an earlier save.
         order: The concatenated oids, least used first. May be empty.
+        epoch: See `CacheFile`. Older releases ignore it, so the checksum omits it. A wrong id empties the cache.
     """
 
     cluster_id: str
     known: bytes
     records: int
     order: bytes
+    epoch: bytes = b""
 
     def checksum(self) -> int:
         """Return the checksum of the metadata.
@@ -105,6 +107,8 @@ class CacheFile:
     def __init__(self, path: Path, lock: FileLock) -> None:
         self._path = path
         self._lock = lock
+        #: The loaded records' epoch, which tells equal tids apart. See `Replicas.describe_epoch`.
+        self.epoch = b""
         #: The checksum of the metadata in the file, or None if the next save must write everything.
         self._saved_checksum: int | None = None
 
@@ -154,16 +158,27 @@ class CacheFile:
         cache.restore(metadata.known, contents)
         self._saved_checksum = metadata.checksum()
         cluster_id, _, timeline = metadata.cluster_id.partition("/")
+        self.epoch = metadata.epoch
         return CacheOrigin(cluster_id, metadata.known, timeline)
 
-    def save(self, cache: RecordCache, cluster_id: str, timeline: str = "", *, final: bool = False) -> bool:
+    def save(
+        self,
+        cache: RecordCache,
+        cluster_id: str,
+        timeline: str = "",
+        describe_epoch: Callable[[bytes], bytes] = lambda tid: b"",
+        *,
+        final: bool = False,
+    ) -> bool:
         """Write the changes in `cache` since the last load or save. On an error, log it and return False.
 
         Pass `final=True` for the last save. The usage order of the records is then saved too.
         """
         known, dirty = cache.take_dirty()
         origin = f"{cluster_id}/{timeline}" if timeline else cluster_id
-        metadata = _Metadata(origin, known, 0, b"".join(cache.oids_by_usage()) if final else b"")
+        metadata = _Metadata(
+            origin, known, 0, b"".join(cache.oids_by_usage()) if final else b"", describe_epoch(known)
+        )
         try:
             try:
                 self._write(metadata, cache, dirty)
@@ -267,7 +282,7 @@ def _read_metadata(database: sqlite3.Connection) -> _Metadata:
             raise CacheFileError("the metadata is missing or malformed")
     if meta.get("crc32c") != metadata.checksum():
         raise CacheFileError("metadata checksum mismatch")
-    return metadata
+    return metadata._replace(epoch=epoch) if isinstance(epoch := meta.get("epoch"), bytes) else metadata
 
 
 def _read_records(database: sqlite3.Connection, metadata: _Metadata) -> list[tuple[bytes, Revision]]:

@@ -33,7 +33,7 @@ class EmbeddedCluster(Cluster):
     _replicas: LocalReplicas
     _embedded: EmbeddedDirectory
 
-    def open(self, *, timeout: float, since: bytes | None = None, history: str = "") -> None:
+    def open(self, *, timeout: float, since: bytes | None = None, history: str = "", epoch: bytes = b"") -> None:
         """See `Cluster.open`.
 
         Raises DirectoryInUse if another process owns the directory and does not serve this process.
@@ -45,7 +45,7 @@ class EmbeddedCluster(Cluster):
 
         self._replicas.on_ownership_change = update_ownership
         try:
-            super().open(timeout=min(timeout, OWNER_TIMEOUT_SECONDS), since=since, history=history)
+            super().open(timeout=min(timeout, OWNER_TIMEOUT_SECONDS), since=since, history=history, epoch=epoch)
         except ClientDisconnected as error:
             raise self._embedded.unresponsive_error() from error
 

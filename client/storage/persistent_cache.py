@@ -104,7 +104,7 @@ def _open_with_saved_cache(
     cluster = make()
     _subscribe_cache(cluster, cache)
     try:
-        cluster.open(timeout=timeout, since=origin.tid, history=origin.timeline)
+        cluster.open(timeout=timeout, since=origin.tid, history=origin.timeline, epoch=file.epoch)
         if cluster.cluster_id != origin.cluster_id:
             raise CacheResumeFailed("the file belongs to another cluster")
         if not _has_transaction(cluster, origin.tid):
@@ -145,9 +145,12 @@ class CacheSaver:
             atexit.unregister(self.close)
             self._thread.join()
             try:
-                self._file.save(self._cache, self._cluster.cluster_id, self._cluster.history, final=True)
+                self._file.save(self._cache, *self._describe_origin(), final=True)
             finally:
                 self._file.close()
+
+    def _describe_origin(self) -> tuple[str, str, Callable[[bytes], bytes]]:
+        return self._cluster.cluster_id, self._cluster.history, self._cluster.describe_epoch
 
     def _run(self) -> None:
         written, interval = self._cache.invalidated_through, SAVE_INTERVAL_SECONDS
@@ -156,6 +159,6 @@ class CacheSaver:
             started = time.thread_time()
             if not is_saved or self._cache.is_dirty() or self._cache.invalidated_through != written:
                 written = self._cache.invalidated_through
-                is_saved = self._file.save(self._cache, self._cluster.cluster_id, self._cluster.history)
+                is_saved = self._file.save(self._cache, *self._describe_origin())
             pause = (time.thread_time() - started) / MAX_SAVE_CPU_SHARE if is_saved else MAX_SAVE_INTERVAL_SECONDS
             interval = max(SAVE_INTERVAL_SECONDS, pause)

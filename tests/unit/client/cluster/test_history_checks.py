@@ -7,7 +7,7 @@ import asyncio
 import random
 from contextlib import closing, nullcontext
 from functools import partial
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 import pytest
 import transaction
@@ -23,7 +23,7 @@ from raftstorage.client.routing import reads
 from raftstorage.client.routing.handshake import Reconnect
 from raftstorage.client.routing.retry import Response
 from raftstorage.node.service.rollback_detection import add_epochs
-from raftstorage.proto import MAX_PART_BYTES, PROTOCOL_VERSION
+from raftstorage.proto import EPOCHS_LEVEL, MAX_PART_BYTES, PROTOCOL_VERSION
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.epochs import Epoch
 from raftstorage.proto.tids import next_tid
@@ -31,6 +31,7 @@ from ZODB.MappingStorage import MappingStorage
 from ZODB.POSException import ConflictError
 from ZODB.utils import p64, u64
 
+from tests.support.polling import wait_for
 from tests.unit.node.databases import Hosting, write
 
 # ---- the leader's check ------------------------------------------------------------------------------------
@@ -107,6 +108,22 @@ def test_no_way_to_commit_builds_on_a_discarded_transaction(nodes, prepare, evid
         with pytest.raises((ConflictError, ClusterRolledBack), match="rolled back"):
             commit()
         assert engine.last_tid == last
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("is_diverged", [False, True])
+def test_a_cache_file_is_used_only_in_its_epoch(nodes, tmp_path, is_diverged):
+    """A mock history gives the cached tid another epoch, as after a revert while the clock was behind."""
+    epochs, path = nodes.nodes[1].driver.engine.epochs, tmp_path / "cache"
+    with Hosting(nodes) as hosting:
+        storage = hosting.storage(cache_path=path)
+        storage.cluster.supports_level(EPOCHS_LEVEL)
+        db = ZODB.DB(storage)
+        wait_for(lambda: write(db, value=1) or storage.cluster.describe_epoch(db.lastTransaction()), "an epoch")
+        db.close()
+        history = tuple(each._replace(id=b"diverged") if is_diverged else each for each in epochs.history)
+        with patch.object(type(epochs), "history", history):
+            assert hosting.storage(cache_path=path).cluster.invalidations.rollback_count == is_diverged
 
 
 # ---- the client's checks -----------------------------------------------------------------------------------
