@@ -161,6 +161,8 @@ def outcome_event(tid: bytes, outcome: ApplyResult, engine: Engine, *, wanted: b
         event = pb.Event()
         committed = event.committed  # filling the message in place is twice as fast
         committed.tid, committed.previous, committed.wanted = outcome.tid, outcome.previous_tid, wanted
+        if not tid and (epochs := engine.epochs.history) and epochs[-1].tid < outcome.tid:
+            committed.epoch = epochs[-1].id
         return event
     if outcome.conflicts:
         return pb.Event(failure=conflict_failure(outcome.conflicts[0], engine))

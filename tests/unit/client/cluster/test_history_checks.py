@@ -281,6 +281,42 @@ def test_after_a_commit_a_stream_must_have_both_last_transactions(client, tids):
         replicas.on_event(connection, invalidations(tids))
 
 
+@pytest.mark.parametrize(
+    ("state", "expected"),
+    [
+        ("not delivered", (20, b"ours")),
+        ("delivered", (25, b"next")),
+        ("delivered with a later transaction", (27, b"next")),
+        ("overtaken by a stream", (30, b"later")),
+        ("rolled back", None),
+    ],
+)
+def test_a_commits_epoch_is_known_before_a_stream_reports_it(client, state, expected):
+    replicas, connection, queue = client
+    included = invalidations([20, 25, 27]).invalidations.SerializeToString()
+    replicas.record_commit(
+        pb.Committed(tid=p64(25), previous=p64(20), invalidations=included, epoch=b"next"), "", 0
+    )
+    if state != "not delivered":
+        queue.last = p64(27 if state.endswith("transaction") else 25)
+    if state == "overtaken by a stream":
+        connection.replica.stream_tid = p64(20)
+        replicas.on_event(connection, invalidations([25, 30], b"later", 25, [(b"next", 20)]))
+    elif state == "rolled back":
+        replicas._handle_rollback(p64(25), p64(20), has_ids=False)
+    hello, described = replicas.hello(), expected and p64(expected[0]) + expected[1]
+    assert hello.epoch_tid + hello.epoch == replicas.describe_epoch(queue.latest) == (described or b"")
+
+
+@pytest.mark.integration
+def test_a_client_that_closes_after_its_commit_knows_the_epoch_of_that_commit(nodes):
+    with Hosting(nodes) as hosting, patch.object(Replicas, "_record_epoch"):  # as if no stream had reported it
+        db = ZODB.DB(storage := hosting.storage())
+        write(db, value=1)
+        epoch = nodes.nodes[1].driver.engine.epochs.history[-1]
+        assert storage.cluster.describe_epoch(db.lastTransaction()) == db.lastTransaction() + epoch.id
+
+
 @pytest.mark.parametrize(("serial", "is_accepted"), [(10, True), (15, False)])
 def test_a_lagging_replica_cannot_serve_a_revision_that_the_client_knows_not_to_exist(client, serial, is_accepted):
     replicas, connection, _ = client
