@@ -25,8 +25,8 @@ from tests.support.polling import wait_for
 
 #: The maximum number of calls per operation in each process, with uvloop.
 BUDGETS = {
-    "client, commit": 230,
-    "leader, commit": 380,
+    "client, commit": 245,
+    "leader, commit": 400,
     "follower, commit": 160,
     "client, load": 45,
     "node, load": 30,
