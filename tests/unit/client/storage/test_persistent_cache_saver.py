@@ -92,7 +92,8 @@ def test_only_the_first_close_in_the_opening_process_saves(saver, monkeypatch, i
         monkeypatch.setattr(persistent_cache, "identify_process", lambda: (0, 0))
     saver.close()
     saves = not (is_closed or is_forked)
-    assert saver._file.method_calls == [call.save(saver._cache, "ours", "mine", final=True), call.close()] * saves
+    save = call.save(saver._cache, "ours", "mine", saver._cluster.describe_epoch, final=True)
+    assert saver._file.method_calls == [save, call.close()] * saves
     assert (
         persistent_cache.atexit.method_calls
         == [call.register(saver.close)] + [call.unregister(saver.close)] * saves
