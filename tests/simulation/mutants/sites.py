@@ -154,7 +154,7 @@ _CAUGHT: dict[Callable[[], AbstractContextManager[object]], int] = {
     collects_garbage_while_fenced: 4,
     forgets_what_only_the_old_site_has: 0,
     fails_over_to_a_secondary_site: 0,
-    hides_a_failover_from_transactions: 14,
+    hides_a_failover_from_transactions: 23,
     reports_an_unknown_outcome_as_lost: 0,
 }
 #: Few random runs catch this mutant, so its seed is for `run_missed_pack`.
