@@ -205,7 +205,7 @@ class ClientSession:
         self._blob_pieces: deque[tuple[pb.Event, bytes]] = deque()
         self._deferred_blob_reads: deque[Callable[[], object]] = deque()
         self._bytes = 0
-        # The size of one queued response that is exempt from the queue's limit, because it is large by itself.
+        # The size of one large queued response, which does not count towards the queue's limit.
         self._exempt_bytes = 0
         # Awaited by the writer task while the queue is empty.
         self._writer_wakeup: asyncio.Future[None] | None = None
