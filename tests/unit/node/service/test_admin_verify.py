@@ -14,6 +14,7 @@ from unittest.mock import AsyncMock, Mock
 
 import grpc
 import pytest
+from raftstorage.node.engine.verify import ITEMS_PER_STEP
 from raftstorage.node.service.admin import verifier as admin
 from raftstorage.node.service.admin.errors import AdminError
 from raftstorage.node.service.admin.verifier import Verifier
@@ -73,25 +74,23 @@ async def test_the_last_report_has_the_totals(engine: MemoryEngine, each_step: N
 
 
 @run
-async def test_the_loop_is_free_most_of_the_time(engine: MemoryEngine) -> None:
-    longest = 0.0
+async def test_other_tasks_run_between_the_slices(engine: MemoryEngine) -> None:
+    """Under this mock clock, every step uses up its slice, however fast the machine is."""
+    engine.state.time_budget.clock = itertools.count(step=2 * admin.SLICE_SECONDS).__next__
     turns = 0
 
-    async def others() -> None:
-        nonlocal longest, turns
+    async def count_turns() -> None:
+        nonlocal turns
         while True:
-            begun = time.thread_time()
             await asyncio.sleep(0)
-            longest = max(longest, time.thread_time() - begun)
             turns += 1
 
-    task = asyncio.create_task(others())
+    task = asyncio.create_task(count_turns())
     await asyncio.sleep(0)
     with forbid_blocking_calls():
-        await reports(Verifier(), engine)
+        *_, last = await reports(Verifier(), engine)
     task.cancel()
-    assert turns > 20
-    assert longest < 0.5, "one time slice blocked the event loop for too long"
+    assert turns >= last.records / ITEMS_PER_STEP > 1
 
 
 @run
