@@ -1,21 +1,28 @@
-"""The first backup throttles itself while other clients commit. The test uses a mock clock."""
+"""The first backup throttles itself while other clients commit or load. The tests use a mock clock."""
 
 from __future__ import annotations
 
+import itertools
+import statistics
 import time
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
 import pytest
+from raftstorage.client import ClientStorage
 from raftstorage.client import open as open_database
 from raftstorage.client.backup.archive import Archive
 from raftstorage.client.backup.locations import open_store
+from raftstorage.client.storage.history import transaction_reader
 from raftstorage.ops.backups import writer
 from raftstorage.ops.backups.writer import MAX_PAUSE_FACTOR, back_up
 from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.tids import Z64, next_tid
 
+from tests.support.in_process import start_nodes
 from tests.unit.ops.backups.helpers import commit, one_by_one
 
 pytestmark = pytest.mark.integration
@@ -48,3 +55,24 @@ def test_backup_pauses_after_each_page_while_others_commit(
         back_up(Archive(open_store(f"{tmp_path}/backup")), db.storage.cluster)
     assert pages > 6
     assert [rest for rest in pauses if rest] == pytest.approx([pause] * pages if commits else [])
+
+
+@pytest.mark.parametrize("loads", [0, 10])
+def test_backup_pauses_while_others_load(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, loads: int) -> None:
+    pauses = list[float]()
+
+    def pause(seconds: float) -> None:
+        pauses.append(seconds)
+        for _ in range(loads):
+            other.loadBefore(Z64, next_tid(other.lastTransaction()))
+
+    clock = SimpleNamespace(monotonic=itertools.count(0, SECONDS).__next__, sleep=pause, time=time.time)
+    monkeypatch.setattr(writer, "time", clock)
+    monkeypatch.setattr(transaction_reader, "PAGE_BYTES", 1)
+    with start_nodes(tmp_path) as nodes, open_database(nodes.addresses) as db:
+        for _ in range(6):
+            commit(db)
+        with closing(ClientStorage(nodes.addresses, cache_size=0)) as other:
+            back_up(Archive(open_store(f"{tmp_path}/backup")), db.storage.cluster)
+    assert len(pauses) > 6
+    assert (statistics.median(pauses) > (MAX_PAUSE_FACTOR - 1) * SECONDS) == bool(loads)
