@@ -144,9 +144,13 @@ def list_unscheduled(settings: Settings, state: UpkeepState) -> list[str]:
 
 
 def _find_store_obstacle(kind: JobKind, stores: Settings) -> str:
-    """Return why a job must not use its store, or "". In a directory, it must first rule out an overlap."""
+    """Return why a job must not use its store, or "". In a directory, it must first rule out an overlap.
+
+    The backup job does not wait for the blob store's mount, because new commits would have no backup meanwhile. It
+    deletes only manifests, segments and abandoned partial files, whose names no object of a blob store has.
+    """
     own = stores.get(kind.location_option, "")
-    for option in stores if own.startswith("/") else [kind.location_option]:
+    for option in stores if own.startswith("/") and kind is not JOBS[BACKUP] else [kind.location_option]:
         if stores.get(option, "").endswith(UNRESOLVED):
             return f"paused: the {option} directory does not respond"
     return "paused: backup and blob-store overlap" if own and describe_overlap(stores) else ""

@@ -69,7 +69,7 @@ class MockCluster:
     [
         (1, "/b", "/s", ""),
         (1, "/b?", "/s", "backup prune backup-try offload"),
-        (1, "/b", "/s?", "backup prune backup-try offload"),
+        (1, "/b", "/s?", "prune backup-try offload"),
         (1, "/b?", "s3://s", "backup prune backup-try"),
         (1, "s3://b", "/s?", "offload"),
         (1, "/b", "/b/s", "backup prune backup-try offload"),
