@@ -102,6 +102,19 @@ async def test_a_spool_is_synced_in_batches_and_read_back_whole(tmp_path, disk, 
 
 
 @run
+async def test_the_last_batch_counts_as_a_votes_memory(tmp_path, disk):
+    """Two parts complete no batch, so a node keeps them in memory. An embedded database writes them at once."""
+    used_bytes = []
+    for syncs_spools in (True, False):
+        async with start_leader(tmp_path, syncs_spools=syncs_spools) as env:
+            client = await connect(env)
+            _, commit = await send_large(client, A, count=3)
+            await client.ask(vote=pb.Vote(transaction_id=A, transaction=commit.transaction, parts=commit.parts))
+            used_bytes.append(env.service._coordinator.voted[A].memory_bytes)
+    assert 2 * RECORD_BYTES <= used_bytes[0] - used_bytes[1] < BATCH_BYTES
+
+
+@run
 async def test_a_sync_pauses_only_its_stream_and_no_other_spool_is_synced_meanwhile(tmp_path, disk):
     async with start_leader(tmp_path) as env:
         first, second, small = [await connect(env) for _ in range(3)]

@@ -47,6 +47,14 @@ def test_a_blob_that_cannot_be_downloaded_stays_on_the_nodes(site, blobs, monkey
     assert read_without_store(site) == blobs
 
 
+def test_only_a_large_blobs_temporary_file_is_synced_as_it_grows(job, blobs, monkeypatch):
+    module = "raftstorage.client.cluster.calls.blobs"
+    monkeypatch.setattr(f"{module}.MAX_UNSYNCED_TEMPORARY_BYTES", len(blobs["first"]))
+    monkeypatch.setattr(f"{module}.sync_as_it_grows", sync := Mock())
+    job.run_once()
+    assert sum(added_bytes for (_, _, added_bytes), _ in sync.call_args_list) == len(blobs["second"])
+
+
 def test_a_blob_that_is_read_back_wrong_stays_on_the_nodes(site, store, job, blobs):
     store.stream = Mock(side_effect=lambda name: [bytes(store.stat(name).size)])
     with pytest.raises(Unavailable, match="checksum right after it was written"):
