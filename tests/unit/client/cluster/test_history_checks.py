@@ -5,7 +5,8 @@ A mock stands in for the diverged node: the tests put its transaction into the c
 
 import asyncio
 import random
-from contextlib import closing, nullcontext
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, nullcontext
 from functools import partial
 from unittest.mock import Mock, patch
 
@@ -23,14 +24,18 @@ from raftstorage.client.routing import reads
 from raftstorage.client.routing.handshake import Reconnect
 from raftstorage.client.routing.retry import Response
 from raftstorage.node.service.rollback_detection import add_epochs
+from raftstorage.node.service.session import ClientSession
+from raftstorage.node.service.writes.handlers import DeferredRequests
+from raftstorage.node.transactions.coordinator import Coordinator
 from raftstorage.proto import EPOCHS_LEVEL, MAX_PART_BYTES, PROTOCOL_VERSION
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.epochs import Epoch
-from raftstorage.proto.tids import next_tid
+from raftstorage.proto.tids import next_tid, previous_tid
 from ZODB.MappingStorage import MappingStorage
 from ZODB.POSException import ConflictError
 from ZODB.utils import p64, u64
 
+from tests.support.commits import commit as commit_records
 from tests.support.polling import wait_for
 from tests.unit.node.databases import Hosting, write
 
@@ -108,6 +113,33 @@ def test_no_way_to_commit_builds_on_a_discarded_transaction(nodes, prepare, evid
         with pytest.raises((ConflictError, ClusterRolledBack), match="rolled back"):
             commit()
         assert engine.last_tid == last
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("is_diverged", [False, True])
+def test_a_leader_applies_what_is_committed_before_it_checks(nodes, is_diverged):
+    """A follower can send a transaction to the client while a checkpoint keeps the leader from applying it."""
+    driver = nodes.nodes[1].driver
+    with Hosting(nodes) as hosting, ThreadPoolExecutor(2) as pool, ExitStack() as pause:
+        writer, storage = hosting.storage(), hosting.storage()
+        first, second = ({each.new_oid(): (p64(0), b"data")} for each in (writer, storage))
+        tid = next_tid(next_tid(ZODB.DB(writer).lastTransaction()))
+        nodes.call(lambda: pause.enter_context(driver.pause_applying()))
+        with patch.object(Coordinator, "next_tid", return_value=tid):
+            pool.submit(commit_records, writer, first)
+            wait_for(lambda: driver.commit_index > driver.applied_index, "the commit")
+        storage.cluster.invalidations.accept(previous_tid(tid) if is_diverged else tid, ())
+        with (
+            patch.object(DeferredRequests, "add", autospec=True, side_effect=DeferredRequests.add) as defer,
+            patch.object(ClientSession, "end", autospec=True, side_effect=ClientSession.end) as end,
+            patch.object(DeferredRequests, "tick"),  # no timeout may wake the vote
+        ):
+            result = pool.submit(commit_records, storage, second)
+            wait_for(lambda: defer.called or end.called, "the vote")
+            nodes.call(pause.close)
+            with pytest.raises(ConflictError, match="rolled back") if is_diverged else nullcontext():
+                result.result()
+            assert end.called is is_diverged
 
 
 @pytest.mark.integration
