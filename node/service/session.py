@@ -205,8 +205,8 @@ class ClientSession:
         self._blob_pieces: deque[tuple[pb.Event, bytes]] = deque()
         self._deferred_blob_reads: deque[Callable[[], object]] = deque()
         self._bytes = 0
-        #: The node's count of requests when it last set `Transactions.other_requests` for this session.
-        self.reported_request_count: int | None = None
+        #: The node's count of requests when it last set `Transactions.other_requests` for this session, or 0.
+        self.reported_request_count = 0
         # The size of one large queued response, which does not count towards the queue's limit.
         self._exempt_bytes = 0
         # Awaited by the writer task while the queue is empty.

@@ -45,7 +45,6 @@ def world(tmp_path, monkeypatch):
     marks.is_or_was_marked.return_value = marks.has_mark.return_value = False
     mocks.read_position.return_value = mocks.check_history.return_value = POSITION
     cluster = Mock(history="own", site=Site("id", pb.Leader(history="own")))
-    cluster.invalidations.accepted_count = 0
     MockClock(monkeypatch, writer)
     archive, read = Archive(DirectoryStore(tmp_path)), mocks.TransactionReader.return_value.pages
     return SimpleNamespace(mocks=mocks, marks=marks, cluster=cluster, archive=archive, read=read)

@@ -31,9 +31,19 @@ pytestmark = pytest.mark.integration
 SECONDS = 0.002
 
 
-@pytest.mark.parametrize(("commits", "pause"), [(0, 0), (1, 0.004), (3, MAX_PAUSE_FACTOR * SECONDS)])
+@pytest.mark.parametrize(
+    ("commits", "reported", "pause"),
+    [
+        (0, 0, 0),
+        (1, 2, 0.004),
+        (3, 6, MAX_PAUSE_FACTOR * SECONDS),
+        # A tenant and the client of an older node get no report.
+        (0, None, 0),
+        (1, None, MAX_PAUSE_FACTOR * SECONDS),
+    ],
+)
 def test_backup_pauses_after_each_page_while_others_commit(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, commits: int, pause: float
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, commits: int, reported: int | None, pause: float
 ) -> None:
     now, pages, pauses = 0.0, 0, list[float]()
 
@@ -44,6 +54,7 @@ def test_backup_pauses_after_each_page_while_others_commit(
             pages += 1
             for _ in range(commits):
                 commit(db)
+            page.MergeFrom(pb.Transactions(more=True, other_requests=reported))
             yield page
 
     monkeypatch.setattr(writer.TransactionReader, "pages", read)
