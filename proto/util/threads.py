@@ -51,7 +51,9 @@ class NativeThread:
     def __init__(self, target: Callable[[], object], name: str = "", daemon: bool = True) -> None:
         self.name = name
         self._target = target
-        self._finished = threading.Event()
+        # Held until the thread ends. With an event, gevent would report a deadlock if the caller's hub is idle.
+        self._running = _GeventSafeLock()
+        self._running.acquire()
 
     def start(self) -> None:
         get_unpatched("_thread", "start_new_thread")(self._run, ())
@@ -63,10 +65,11 @@ class NativeThread:
             self._target()
         finally:
             _native_thread_ids.discard(number)
-            self._finished.set()
+            self._running.release()
 
     def join(self, timeout: float | None = None) -> None:
-        self._finished.wait(timeout)
+        if self._running.acquire(timeout=-1 if timeout is None else timeout):
+            self._running.release()
 
 
 def is_native_thread() -> bool:

@@ -82,6 +82,25 @@ try:
 except ClientDisconnected as error:
     print("refused" in str(error))
 """
+#: gevent reports a deadlock if a thread waits for one of its events while that thread's hub is idle.
+JOIN = """
+results, delays = [], threads.native_queue()
+
+def work():
+    threads.get_unpatched("time", "sleep")(delays.get())  # outlasts the start of the second join
+    results.append("finished")
+
+def join():
+    worker = threads.start_thread(work, "worker")
+    worker.join(0.01)
+    early = results[:]
+    delays.put(0.1)
+    worker.join()
+    worker.join()
+    print(early, results)
+
+join() if "greenlet" in sys.argv else threads.start_thread(join, "caller").join(60)
+"""
 USES = {"cluster": (STORAGE, "100 3\n"), "directory": (STORAGE, "100 3\n"), "catalog": (CATALOG, "4 1\n")}
 
 
@@ -109,3 +128,10 @@ def test_a_catalog_reads_its_credentials_in_the_calling_thread(tmp_path: Path, c
     command = [sys.executable, "-c", WATCH + CREDENTIALS, str(where), credentials]
     done = subprocess.run(command, capture_output=True, text=True, timeout=100)
     assert (done.returncode, done.stdout) == (0, "True\n"), done.stderr
+
+
+@pytest.mark.parametrize("caller", ["greenlet", "native thread"])
+def test_a_running_native_thread_can_be_joined(caller: str) -> None:
+    command = [sys.executable, "-c", WATCH + JOIN, caller]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=100)
+    assert (done.returncode, done.stdout) == (0, "[] ['finished']\n"), done.stderr
