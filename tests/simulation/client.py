@@ -7,6 +7,7 @@ client's own commit, and waiting for the invalidations that precede it.
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from functools import cache, partial
 
@@ -39,6 +40,8 @@ from tests.simulation.world import SimLoop, Violation, World
 READ_TIMEOUT_SECONDS = 3.0
 LEADER_TIMEOUT_SECONDS = 3.0
 VOTE_ROUNDS = 4
+#: A client that is rolled back from one tid more often than this reconnects in an endless loop.
+MAX_ROLLBACKS_PER_TID = 100
 #: Failure reasons that a correct client must never receive.
 UNEXPECTED_REASONS = frozenset({pb.INVALID, pb.INTERNAL, pb.TOO_LARGE})
 
@@ -71,6 +74,7 @@ class SimInvalidationQueue(InvalidationQueue):
         self._sim_loop = loop
         self.moved = asyncio.Event()
         self.previous_tids: dict[bytes, bytes] = {}  # maps each tid to its predecessor
+        self._rollbacks: Counter[bytes] = Counter()  # by the latest tid before the rollback
 
     def accept(self, tid: bytes, oids: Sequence[bytes]) -> None:
         if tid > self.latest:
@@ -79,6 +83,10 @@ class SimInvalidationQueue(InvalidationQueue):
         self._sim_loop.call_soon(self._deliver)
 
     def record_rollback(self, tid: bytes, common: bytes | None = None) -> None:
+        self._rollbacks[self.latest] += 1
+        if self._rollbacks[self.latest] > MAX_ROLLBACKS_PER_TID:
+            violation = Violation(f"{self._sim_loop.name} is rolled back from the same tid again and again")
+            self._sim_loop.call_exception_handler({"exception": violation})
         super().record_rollback(tid, common)
         self._sim_loop.call_soon(self._deliver)
 

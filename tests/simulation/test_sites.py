@@ -33,9 +33,13 @@ def run() -> Iterator[Run]:
         yield lambda *arguments, scenario=run_one: pool.apply(scenario, arguments)
 
 
+@pytest.fixture(scope="module")
+def outcomes(run: Run) -> dict[int, Outcome]:
+    return {seed: run(seed) for seed in range(SEED_COUNT)}
+
+
 @pytest.mark.timeout(600)
-def test_sites_keep_their_guarantees(run: Run) -> None:
-    outcomes = {seed: run(seed) for seed in range(SEED_COUNT)}
+def test_sites_keep_their_guarantees(outcomes: dict[int, Outcome]) -> None:
     assert {seed: each.failure for seed, each in outcomes.items() if each.failure} == {}
     counts = sum((each.counts for each in outcomes.values()), Counter[str]())
     for what in ("undos", "packs replicated", "promotions", "forced promotions", "client failovers", "snapshots"):
@@ -55,8 +59,8 @@ def test_a_secondary_site_shows_only_past_states_after_a_missed_pack(run: Run) -
     assert outcome.counts["transactions replicated"] < outcome.counts["commits"], "no pack has passed the site"
 
 
-def test_runs_are_deterministic(run: Run) -> None:
-    assert run(0) == run(0) != run(1)
+def test_runs_are_deterministic(run: Run, outcomes: dict[int, Outcome]) -> None:
+    assert run(0) == outcomes[0] != outcomes[1]
 
 
 @pytest.mark.timeout(600)
