@@ -208,7 +208,8 @@ def _restore_logging() -> Iterator[None]:
     root = logging.getLogger()
     level, handlers = root.level, root.handlers[:]
     yield
-    root.setLevel(level)
+    if root.level != level:  # setting the level visits every logger
+        root.setLevel(level)
     root.handlers[:] = handlers
 
 
