@@ -125,6 +125,13 @@ def failover_silence(lab):
     time_elections(lab, "blackholed leader", lambda node: lab.hosts.drop([node], (*lab.nodes, CLIENTS[0])))
 
 
+@scenario(measures_pauses=True, flags=("--tick-ms=25",))
+def failover_short_ticks(lab):
+    """The leader is stopped many times, with half of the default election timeout."""
+    start_writers(lab)
+    time_elections(lab, "stopped leader", lambda node: lab.signal(node, signal.SIGSTOP))
+
+
 def reject_minority(lab: Lab) -> None:
     for node in lab.followers[: len(lab.nodes) // 2]:
         lab.hosts.reject(node, [lab.leader])
