@@ -39,7 +39,19 @@ class Nodes:
         self.nodes: dict[int, Node] = {}
         for number in self.members:
             self.start(number, **(third or {} if number == 3 else {}))
+        self.run(self._skip_first_election_timeout())
         self.wait_for_leader()
+
+    async def _skip_first_election_timeout(self) -> None:
+        """Once all nodes are connected, expire the election timer that would expire first."""
+        nodes = self.nodes.values()
+        cores = [node.driver._core for node in nodes]
+        while not any(core.term for core in cores):
+            if all(len(node._peers.list_connected()) == len(nodes) - 1 for node in nodes):
+                first = min(cores, key=lambda core: core._election_timeout - core.elapsed)
+                first.elapsed = first._election_timeout
+                return
+            await asyncio.sleep(0.005)
 
     @property
     def addresses(self) -> str:
