@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 from pathlib import Path
 
@@ -20,10 +21,24 @@ HERE = Path(__file__).parent
 ALERTS = {rule["alert"]: rule for rule in GROUP["rules"]}
 
 
+def select_rules(scenario: dict) -> list[dict]:
+    """Leave out the rules that have no input in `scenario`, on which promtool would spend most of its time."""
+    names = {each["series"].partition("{")[0] for each in scenario["input_series"]}
+    names |= {"ALERTS", "absent", "vector", "__name__"}  # these can give a result without naming an input
+    return [rule for rule in GROUP["rules"] if any(name in rule["expr"] for name in names)]
+
+
 @pytest.mark.integration
-def test_alerts_fire_for_faults_only() -> None:
+def test_alerts_fire_for_faults_only(tmp_path: Path) -> None:
     promtool("check", "rules", RULES)
-    promtool("test", "rules", *sorted(HERE.glob("*.yaml")))
+    for file in HERE.glob("*.yaml"):
+        suite = yaml.safe_load(file.read_text())
+        for number, scenario in enumerate(suite["tests"]):
+            rules = tmp_path / f"{file.stem}-{number}.rules"
+            rules.write_text(json.dumps({"groups": [GROUP | {"rules": select_rules(scenario)}]}))
+            test = suite | {"rule_files": [str(rules)], "tests": [scenario]}
+            rules.with_suffix(".json").write_text(json.dumps(test))
+    promtool("test", "rules", *sorted(tmp_path.glob("*.json")))
 
 
 @pytest.mark.integration
