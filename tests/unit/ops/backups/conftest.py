@@ -11,6 +11,11 @@ from raftstorage.proto.stores.interface import BACKUP_KEY_VARIABLE
 from tests.unit.ops.backups.object_store import ObjectStore
 
 
+@pytest.fixture(autouse=True)
+def _use_small_trust_store(small_trust_store: None) -> None:
+    """Many tests in this directory open a bucket hundreds of times."""
+
+
 @pytest.fixture(scope="session")
 def s3() -> Iterator[ObjectStore]:
     with pytest.MonkeyPatch.context() as environment:

@@ -164,7 +164,7 @@ def list_cells():
 
 
 @pytest.fixture
-def world(store, request, tmp_path, monkeypatch):
+def world(store, request, tmp_path, monkeypatch, small_trust_store):
     stores, proxy = str(tmp_path), None
     if store != "directory":
         proxy, bucket, environment = request.getfixturevalue(store)
