@@ -15,6 +15,8 @@ from persistent import Persistent
 from raftstorage.client import open as open_database
 from raftstorage.client.cluster.loop import run_in_loop, shared_loop
 
+from tests.support.forks import ForkedPopen
+
 
 class Count(Persistent):
     """Each process has its own counter, because all processes write concurrently."""
@@ -23,8 +25,8 @@ class Count(Persistent):
 
 
 class Sharer:
-    def __init__(self, *words: str) -> None:
-        self.process = subprocess.Popen(
+    def __init__(self, *words: str, is_forked: bool) -> None:
+        self.process = (ForkedPopen if is_forked else subprocess.Popen)(
             [sys.executable, "-c", f"from {__name__} import main; main()", *words],
             cwd=Path(__file__).parents[4],
             stdin=subprocess.PIPE,
@@ -42,8 +44,9 @@ class Sharer:
 
 
 @contextmanager
-def sharing(*words: str) -> Iterator[Sharer]:
-    sharer = Sharer(*words)
+def sharing(*words: str, is_forked: bool = True) -> Iterator[Sharer]:
+    """Start the process. Pass `is_forked=False` if its imports or its exit matter, or for `os.waitpid`."""
+    sharer = Sharer(*words, is_forked=is_forked)
     try:
         yield sharer
     finally:

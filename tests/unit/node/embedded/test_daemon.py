@@ -84,7 +84,7 @@ def test_an_exclusive_owner_serves_only_commands(db_address: str, monkeypatch: A
 
 def test_an_unresponsive_owner_is_named_in_the_error(db_address: str, monkeypatch: Any) -> None:
     monkeypatch.setattr(embedded, "OWNER_TIMEOUT_SECONDS", 0.5)
-    with sharing(db_address) as other:
+    with sharing(db_address, is_forked=False) as other:
         assert other.ask("count n") == "1"
         other.process.send_signal(signal.SIGSTOP)
         os.waitpid(other.process.pid, os.WUNTRACED)  # its threads may keep responding for a moment
@@ -102,7 +102,7 @@ def test_a_new_zodb_transaction_sees_the_latest_commit_of_another_process(db_add
 
 def test_no_transaction_begins_from_cached_state_while_the_owner_is_down(db_address: str) -> None:
     """Another process may have committed meanwhile, for example after the owner was killed."""
-    with sharing(db_address, KEEP_OWNERSHIP) as other:
+    with sharing(db_address, KEEP_OWNERSHIP, is_forked=False) as other:
         assert other.ask("count n") == "1"
         with open_database(db_address) as db:
             assert db.run(lambda connection: connection.root["n"].n) == 1
@@ -120,7 +120,7 @@ def test_no_transaction_begins_from_cached_state_while_the_owner_is_down(db_addr
 def test_a_commit_to_an_unresponsive_owner_waits_for_one_timeout_only(
     db_address: str, wait_for: Wait, monkeypatch: Any
 ) -> None:
-    with sharing(db_address, KEEP_OWNERSHIP) as other:
+    with sharing(db_address, KEEP_OWNERSHIP, is_forked=False) as other:
         assert other.ask("count n") == "1"
         with open_database(db_address, commit_timeout=1) as db:
             cluster, given = db.storage.cluster, []
@@ -142,15 +142,17 @@ def test_a_commit_to_an_unresponsive_owner_waits_for_one_timeout_only(
 def test_without_socket_support_the_second_process_gets_advice(db_address: str, monkeypatch: Any) -> None:
     monkeypatch.setattr(ownership, "FIND_TIMEOUT_SECONDS", 0.1)
     directory(db_address).mkdir()
-    with sharing(
-        db_address, "from raftstorage.proto.transport import channels; channels.SOCKET_NAME = 'no/socket'"
-    ) as other:
+    break_socket = "from raftstorage.proto.transport import channels; channels.SOCKET_NAME = 'no/socket'"
+    with sharing(db_address, break_socket, is_forked=False) as other:
         assert other.ask("count n") == "1"
         with pytest.raises(DirectoryInUse, match=rf"{other.process.pid}.*raftstorage serve --dir"):
             open_database(db_address)
 
 
-def test_a_deleted_shared_directory_is_reported_immediately(db_address: str, wait_for: Wait) -> None:
+def test_a_deleted_shared_directory_is_reported_immediately(
+    db_address: str, wait_for: Wait, monkeypatch: Any
+) -> None:
+    monkeypatch.setattr(ownership, "SHARED_USE_SECONDS", 0.5)
     with open_database(db_address) as db, sharing(db_address) as other:
         assert other.ask("count n") == "1"
         wait_for(lambda: db.storage.cluster.local_node is None, "a daemon to take over the directory")

@@ -73,7 +73,7 @@ def test_a_single_process_closes_the_replaced_database_and_opens_the_new_one(
 def test_a_single_process_exits_without_closing_the_replaced_database(
     db_address: str, swap: Callable[[], Path]
 ) -> None:
-    with sharing(db_address) as other:
+    with sharing(db_address, is_forked=False) as other:
         assert other.ask("count n") == "1"
         old = swap()
         other.process.communicate()

@@ -56,7 +56,7 @@ def test_an_unresponsive_owner_is_noticed_when_a_call_waits(
     db_address: str, wait_for: Callable[..., Any], caplog: pytest.LogCaptureFixture
 ) -> None:
     keep_ownership = "from raftstorage.node.embedded import ownership; ownership.SHARED_USE_SECONDS = 600.0"
-    with sharing(db_address, keep_ownership) as first:
+    with sharing(db_address, keep_ownership, is_forked=False) as first:
         assert first.ask("count n") == "1"
         with closing(ClientStorage(db_address)) as storage, ThreadPoolExecutor(1) as pool:
             wait_for(lambda: storage.cluster._replicas._checker is None, "the client to enter idle mode")
