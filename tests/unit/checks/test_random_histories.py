@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+from itertools import product
 
 import pytest
 from hypothesis import assume, given, settings
@@ -14,6 +15,9 @@ from tests.unit.checks.histories import ACCOUNTS, FIRST, LISTS, STEPS, TOTAL, Mo
 from tests.unit.checks.mutations import MUTATIONS, Mutation
 
 STORIES = st.lists(st.tuples(st.integers(0, 2), st.sampled_from(STEPS)), max_size=60)
+MOVES = list(product(range(3), STEPS))
+#: Each byte selects a client and its step. Drawing them one by one takes Hypothesis longer than the checks take.
+LONG_STORIES = st.binary(min_size=40, max_size=60).map(lambda data: [MOVES[byte % len(MOVES)] for byte in data])
 
 
 def check(history: History, truth: list[Committed]) -> CheckCounts:
@@ -40,10 +44,7 @@ def test_good_histories_pass(story: list[tuple[int, str]], seed: int) -> None:
 
 @pytest.mark.parametrize("mutate", MUTATIONS)
 @settings(max_examples=40, deadline=None)
-@given(
-    story=st.lists(st.tuples(st.integers(0, 2), st.sampled_from(STEPS)), min_size=40, max_size=60),
-    seed=st.integers(0, 1 << 32),
-)
+@given(story=LONG_STORIES, seed=st.integers(0, 1 << 32))
 def test_every_single_mutation_is_detected(mutate: Mutation, story: list[tuple[int, str]], seed: int) -> None:
     model = play_story(story, seed)
     assume(mutate(random.Random(seed), model.history.events, model.truth))
