@@ -272,7 +272,9 @@ def test_the_lower_ids_stream_replaces_the_higher_ids() -> None:
 # ---- two real nodes ----------------------------------------------------------------------------------------
 
 
-def test_simultaneous_dials_settle_on_one_stream() -> None:
+def test_simultaneous_dials_settle_on_one_stream(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(transport, "BACKOFF_SECONDS", (0.02, 0.05))
+
     async def work() -> None:
         async with Nodes(2) as nodes:
             one, two = nodes.nodes[1], nodes.nodes[2]

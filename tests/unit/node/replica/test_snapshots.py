@@ -8,19 +8,20 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
 from unittest import mock
 
 import pytest
+from raftstorage.node.assembly import Settings
 from raftstorage.node.engine.store.kv import KeyValueStore
 from raftstorage.node.engine.types import EngineError, EngineWriteError
 from raftstorage.node.node import Node
 from raftstorage.node.options import NodeOptions
 from raftstorage.node.raft.membership import Membership
 from raftstorage.node.raft.types import FetchSnapshot
-from raftstorage.node.replica.log_compaction import LogCompactor
 from raftstorage.node.replica.snapshots import SnapshotInstaller, copy_after_flush
 from raftstorage.node.snapshots.files import SystemSnapshotFiles
 from raftstorage.node.snapshots.receiver import FetchedSnapshot
@@ -87,9 +88,7 @@ async def write_until_compacted(pair: Pair, leader: Node) -> None:
 
 @pytest.fixture(autouse=True)
 def frequent_compaction(monkeypatch: pytest.MonkeyPatch) -> None:
-    defaults = cast(Any, LogCompactor.__init__).__kwdefaults__
-    assert "interval_seconds" in defaults
-    monkeypatch.setitem(defaults, "interval_seconds", 0.05)
+    monkeypatch.setattr("raftstorage.node.node.Settings", partial(Settings, compaction_interval_seconds=0.25))
     monkeypatch.setattr("raftstorage.node.replica.retention.MIN_RETENTION_SECONDS", 1.0)
 
 

@@ -76,6 +76,7 @@ def seaweedfs(directory, host="127.0.0.1", options=()):
     }
     (directory / "s3.json").write_text(json.dumps({"identities": [identity]}))
     command = [weed, "server", "-s3", "-dir=.", "-s3.config=s3.json", "-master.telemetry=false"]
+    command += ["-master.peers=none"]  # skips the election
     command += ["-ip=127.0.0.1", "-ip.bind=127.0.0.1", f"-s3.ip.bind={host}", "-s3.port.iceberg=0"]
     command += ["-filer.localSocket=filer.sock", "-s3.localSocket=s3.sock"]
     command += ["-master.volumeSizeLimitMB=256", "-volume.max=30", "-volume.minFreeSpace=0", *options]

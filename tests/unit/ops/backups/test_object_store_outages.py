@@ -10,12 +10,12 @@ from raftstorage.client import open as open_database
 from raftstorage.client.backup.locations import open_store
 from raftstorage.node.service.reads import tier_reader
 from raftstorage.node.upkeep.runner import SILENCE_SECONDS
-from raftstorage.ops.local import LocalCluster
 from raftstorage.proto.stores import bucket as bucket_module
 from raftstorage.proto.stores import retries
 from raftstorage.proto.stores.interface import Exists, StoreError, Unavailable
 from raftstorage.proto.stores.locations import open_blob_store
 
+from tests.support.in_process import start_nodes
 from tests.unit.ops.backups.object_store import Fault
 
 pytestmark = pytest.mark.integration
@@ -65,8 +65,13 @@ def rapid_short_retries(monkeypatch):
     monkeypatch.setattr(retries, "SHORT_RETRY_POLICY", (15, 15, 0))
 
 
+@pytest.fixture
+def minimal_pauses(bucket, monkeypatch):
+    monkeypatch.setattr(retries, "MAX_BACKOFF_SECONDS", 2 * retries.MIN_BACKOFF_SECONDS)
+
+
 @pytest.mark.parametrize("fault", FAULTS.values(), ids=FAULTS)
-def test_every_request_outlasts_an_outage(rapid_short_retries, s3, store, fault, monkeypatch):
+def test_every_request_outlasts_an_outage(rapid_short_retries, minimal_pauses, s3, store, fault, monkeypatch):
     monkeypatch.setattr(retries, "DELETION_RETRY_SECONDS", 60)
     is_put = lambda request: request.method == "PUT"  # noqa: E731
     for request, result, *matches in [
@@ -207,7 +212,7 @@ def test_a_signal_ends_a_backup_during_its_retries(s3, bucket, tmp_path, options
         return FAULTS["503"]
 
     s3.choose_fault = fail_segments
-    with LocalCluster(1, tmp_path) as cluster:
+    with start_nodes(tmp_path) as cluster:
         open_database(source := cluster.addresses).close()  # commits the root object
         command = [sys.executable, "-P", "-m", "raftstorage", "backup", bucket, "--cluster", source, *options]
         with subprocess.Popen(command) as process:

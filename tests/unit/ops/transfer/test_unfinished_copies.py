@@ -269,7 +269,9 @@ def test_an_open_gap_counts_before_and_after_an_upgrade(source, tmp_path, monkey
     monkeypatch.setattr(in_process, "Node", partial(Node, versions=Versions(level=FILLING_LEVEL - 1)))
     with closing(in_process.Nodes(tmp_path, count=1)) as nodes:
         with closing(ClientStorage(nodes.addresses)) as target:
-            assert "too old" in run("end-copy", nodes.addresses, status=1).output
+            with monkeypatch.context() as patch:  # the level cannot rise, so the wait for it always times out
+                patch.setattr("raftstorage.client.cluster.cluster.FEATURE_LEVEL_TIMEOUT_SECONDS", 0.5)
+                assert "too old" in run("end-copy", nodes.addresses, status=1).output
             interrupt(source, target, IN_GAP)
         for is_upgraded in False, True:
             if is_upgraded:
