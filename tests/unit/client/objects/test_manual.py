@@ -49,7 +49,7 @@ def test_the_tests_of_the_manual_pass(tmp_path: Path) -> None:
             (tmp_path / name).write_text(example)
     for extra_env in ({}, {"ON_A_CLUSTER": "1"}):
         done = subprocess.run(
-            [sys.executable, "-m", "pytest", "-q"],
+            [sys.executable, "-m", "pytest", "-q", "-p", "no:hypothesispytest"],
             capture_output=True,
             text=True,
             cwd=tmp_path,

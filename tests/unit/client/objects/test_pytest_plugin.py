@@ -66,8 +66,9 @@ def raftstorage_place():
 def run(directory: Path, *arguments: str, **environment: str) -> str:
     """Run pytest in a subprocess and return its output."""
     own = {name: value for name, value in os.environ.items() if not name.startswith("PYTEST_")}
+    plugins = ["-p", "no:cacheprovider", "-p", "no:hypothesispytest"]  # Hypothesis is slow to import
     done = subprocess.run(
-        [sys.executable, "-m", "pytest", "-q", "-W", "error", "-p", "no:cacheprovider", *arguments],
+        [sys.executable, "-m", "pytest", "-q", "-W", "error", *plugins, *arguments],
         cwd=directory,
         env=own | {"PYTHONPATH": str(directory)} | environment,
         capture_output=True,

@@ -3,8 +3,6 @@
 import os
 import shutil
 import signal
-import subprocess
-import sys
 import threading
 from contextlib import closing, contextmanager
 from itertools import count, pairwise
@@ -24,6 +22,7 @@ from raftstorage.ops.sites.replicator import Replicator
 from raftstorage.ops.sites.sources import BackupSource
 from raftstorage.proto.stores import window
 
+from tests.support.commands import run_python
 from tests.unit.ops.backups.comparison import digest
 from tests.unit.ops.backups.runs import commit_blob, run_cli
 
@@ -335,7 +334,7 @@ def test_a_backup_and_a_restore_are_killed_with_requests_in_flight(tmp_path):
         ("move_in", "backup", location, "--cluster", source),
         ("stream", "restore", location, "--cluster", target),
     ):
-        killed = subprocess.run([sys.executable, "-c", KILLED_COMMAND, method, *words], check=False)
+        killed = run_python("-c", KILLED_COMMAND, method, *words)
         assert killed.returncode == -signal.SIGKILL
         assert verify(Archive(DirectoryStore(location))) == []
         run_cli(0, *words)
