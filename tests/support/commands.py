@@ -7,24 +7,30 @@ directly.
 from __future__ import annotations
 
 import os
+import secrets
 import shlex
 import subprocess
 import sys
 import tempfile
+import time
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 from types import SimpleNamespace
-from typing import Any
+from typing import Any, Self
 
-from raftstorage.ops.local import LocalCluster, ProcessHandle
+from raftstorage.ops.local import ClusterError, LocalCluster, ProcessHandle
 
 from tests.support.forks import ForkedPopen, ForkServer
+from tests.support.node_timers import EXPIRE_ELECTION_TIMER
 
 ROOT = Path(__file__).parents[2]
 #: The name of the `raftstorage` command. Any other program name is a module, run as by `python -m`.
 COMMAND = "raftstorage"
 #: Replaces the name `subprocess` in a module of the product, whose Python processes are then forked.
 FORKING_SUBPROCESS = SimpleNamespace(**vars(subprocess) | {"Popen": ForkedPopen})
+#: How often a new cluster checks its connections, before it leaves the first election to the nodes' timers.
+_MAX_CONNECTION_CHECKS = 10
 
 
 def start_fork_server() -> None:
@@ -38,6 +44,26 @@ def start_fork_server() -> None:
 
 class ForkedCluster(LocalCluster):
     """A cluster of forked nodes. A node with its own environment or a command prefix is started normally."""
+
+    def __enter__(self) -> Self:
+        try:
+            self.start_all()
+            self._start_first_election()
+        except BaseException:
+            self.close()
+            raise
+        return super().__enter__()
+
+    def _start_first_election(self) -> None:
+        """Make a random node campaign once all nodes are connected, instead of after an election timeout."""
+        if len(self.members) == 1:
+            return
+        with suppress(ClusterError, ProcessLookupError):  # `wait_ready` reports nodes that have failed
+            for _ in range(_MAX_CONNECTION_CHECKS):
+                if all(peer.connected for i in self.members for peer in self.status(i).peers):
+                    os.kill(self.pid(secrets.choice(self.members)), EXPIRE_ELECTION_TIMER)
+                    return
+                time.sleep(0.04)
 
     def launch(self, i: int) -> ProcessHandle:
         if self.prefix(i) or self.environment(i):
@@ -87,13 +113,14 @@ def run_command(*arguments: str, timeout: float, cwd: Path = ROOT) -> subprocess
 def install_forking_command(directory: Path) -> str:
     """Write a program `raftstorage` that forks the command, and return a PATH for shell scripts that has it.
 
-    The directory must permit executables. The program does not pass signals on to the command.
+    A second program, `fork-module`, replaces `python -m`. The directory must permit executables. The programs do
+    not pass signals on.
     """
     code = f"import sys; sys.path.append({str(ROOT)!r}); import tests.support.forks as f"
     code += f"; f.main({ForkServer.start()!r}, sys.argv[1:])"
     directory.mkdir(exist_ok=True)
-    (program := directory / COMMAND).write_text(
-        f'#!/bin/sh\nexec {shlex.join([sys.executable, "-SPc", code])} "$@"\n'
-    )
-    program.chmod(0o755)
+    for name, arguments in {COMMAND: [COMMAND], "fork-module": []}.items():
+        command = shlex.join([sys.executable, "-SPc", code, *arguments])
+        (program := directory / name).write_text(f'#!/bin/sh\nexec {command} "$@"\n')
+        program.chmod(0o755)
     return os.pathsep.join([str(directory), str(Path(sys.executable).parent), os.environ["PATH"]])

@@ -27,6 +27,7 @@ from typing import NoReturn
 from raftstorage.ops import child, local
 from raftstorage.ops.backups import private_node
 
+from tests.support import node_timers
 from tests.support.commands import COMMAND, FORKING_SUBPROCESS
 from tests.support.forks import NUMBER, ForkServer
 
@@ -150,6 +151,8 @@ def _run_program(words: Sequence[str]) -> None:
         _run_program(command[1:])
     else:
         sys.argv = [program, *arguments]
+        if program == "raftstorage.node":
+            node_timers.install_handlers()
         runpy.run_module(program, run_name="__main__", alter_sys=True)
 
 

@@ -116,7 +116,7 @@ class ForkedPopen(subprocess.Popen):
 
 
 def main(address: str, arguments: Sequence[str]) -> None:
-    """Run `raftstorage` with this process's streams, and exit with its status. It ends if this process does."""
+    """Run a module with this process's streams, and exit with its status. It ends if this process does."""
     ForkServer.address = address
-    status = ForkedPopen([sys.executable, "-m", "raftstorage.ops.child", "raftstorage", *arguments]).wait()
+    status = ForkedPopen([sys.executable, "-m", "raftstorage.ops.child", *arguments]).wait()
     os._exit(status if status >= 0 else 128 - status)

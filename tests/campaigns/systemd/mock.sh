@@ -32,6 +32,10 @@ systemd-run() (
         esac
         shift
     done
+    if command -v fork-module >/dev/null; then    # see `install_forking_command`
+        [ "$1" != "$PROGRAMS/raftstorage" ] || set -- fork-module raftstorage "${@:2}"
+        [ "$1 $2" != "$PROGRAMS/python -m" ] || set -- fork-module "${@:3}"
+    fi
     RAFTSTORAGE_NODE_DIR=$HOME/var/lib/raftstorage/node "$@"
 )
 systemctl() {

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import secrets
 from collections.abc import Callable
 from typing import Any
@@ -12,6 +13,7 @@ from ZODB.utils import z64
 from tests.support.commands import ForkedCluster
 from tests.support.membership import eventually, transfer_leadership
 from tests.support.node_process import wait_until_leading
+from tests.support.node_timers import EXPIRE_LOG_RETENTION
 
 MIB = 1 << 20
 #: An election timeout of at least 2.5 s, which outlasts the stalls of a busy machine.
@@ -46,11 +48,18 @@ def fill_database(storage: Any, commit: Callable[..., bytes], mib: int) -> dict[
     return written
 
 
-def wait_for_log_compaction(cluster: LocalCluster, lagging: int, last: int) -> None:
-    """Wait until the other nodes have compacted the log entries that node `lagging` needs."""
+def wait_for_log_compaction(
+    cluster: LocalCluster, lagging: int, last: int, *, skips_retention: bool = False
+) -> None:
+    """Wait until the other nodes have compacted the log entries that node `lagging` needs.
+
+    The leader retains those entries for ten seconds, unless `skips_retention` is true.
+    """
+
+    def has_compacted(i: int) -> bool:
+        if skips_retention:
+            os.kill(cluster.pid(i), EXPIRE_LOG_RETENTION)
+        return cluster.status(i).first_index > last + 1
+
     others = [i for i in cluster.members if i != lagging]
-    eventually(
-        lambda: all(cluster.status(i).first_index > last + 1 for i in others),
-        "the log to be compacted",
-        interval=0.2,
-    )
+    eventually(lambda: sum(map(has_compacted, others)) == len(others), "the log to be compacted", interval=0.2)

@@ -196,7 +196,7 @@ def test_follower_is_killed_repeatedly_during_a_snapshot_transfer(
     last = cluster.status(lagging).last_index
     cluster.kill(lagging)
     written = fill_database(storage, commit, 12)
-    wait_for_log_compaction(cluster, lagging, last)
+    wait_for_log_compaction(cluster, lagging, last, skips_retention=True)
     directory = cluster.node_directory(lagging)
     before = current_database(directory).name
 

@@ -52,7 +52,7 @@ def test_node_that_lost_its_volume_is_ready_only_as_a_caught_up_voter(
     cluster.stop(lost)
     cluster.lose_disk(lost)
     latest = max(tid for _data, tid in fill_database(open_storage(cluster.addresses), commit, 8).values())
-    wait_for_log_compaction(cluster, lost, last)
+    wait_for_log_compaction(cluster, lost, last, skips_retention=True)
     cluster.start(lost)
     assert serving(cluster.address(lost), ALIVE), (
         "Kubernetes would restart the node, and with it the snapshot transfer"
