@@ -8,6 +8,7 @@ import functools
 import gc
 import importlib
 import io
+from contextlib import suppress
 
 import raftstorage.node.main
 import typer.main
@@ -40,6 +41,12 @@ LAZY_MODULES = (
     "raftstorage.ops.commands.restore_in_place",
     "grpc._channel",
 )
+#: The same for TLS and encrypted backups, which need an extra that an environment may lack.
+CRYPTOGRAPHY_MODULES = (
+    "cryptography.x509",
+    "raftstorage.client.backup.encryption",
+    "raftstorage.ops.certificates.authority",
+)
 
 
 def prepare_parser(command):
@@ -53,6 +60,9 @@ def prepare_parser(command):
 
 for name in LAZY_MODULES:
     importlib.import_module(name)
+with suppress(ImportError):
+    for name in CRYPTOGRAPHY_MODULES:
+        importlib.import_module(name)
 typer.main.get_params_from_function = functools.cache(typer.main.get_params_from_function)
 typer.main.get_command = functools.cache(typer.main.get_command)
 raftstorage.node.main.node_command = functools.cache(raftstorage.node.main.node_command)
