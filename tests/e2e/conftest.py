@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 
 import grpc
 import pytest
+from raftstorage.ops.local import LocalCluster
 from raftstorage.proto import PROTOCOL_VERSION, storage_pb2_grpc
 from raftstorage.proto import storage_pb2 as pb
 from ZODB.utils import z64
@@ -132,6 +133,12 @@ def notes_of() -> Callable[[Any], list[str]]:
         return [transaction.description.decode() for transaction in storage.iterator()]
 
     return notes_of
+
+
+@pytest.fixture
+def single_node(start_cluster: Callable[..., LocalCluster]) -> LocalCluster:
+    """An empty cluster of one node process, for tests in which replication plays no role."""
+    return start_cluster(1)
 
 
 @pytest.fixture

@@ -24,6 +24,8 @@ from persistent.mapping import PersistentMapping
 from ZODB.FileStorage import FileIterator, FileStorage
 
 from tests.support.command_helpers import raftstorage
+from tests.support.commands import run_python
+from tests.support.forks import ForkedPopen
 
 if TYPE_CHECKING:
     from raftstorage.ops.local import LocalCluster
@@ -200,26 +202,26 @@ def small_file(path: Path) -> Path:
     return path
 
 
-def test_import_and_export_refuse_to_overwrite_data(cluster: LocalCluster, disk_directory: Path) -> None:
+def test_import_and_export_refuse_to_overwrite_data(single_node: LocalCluster, disk_directory: Path) -> None:
     path = small_file(disk_directory / "small.fs")
-    empty = raftstorage("export", str(disk_directory / "empty.fs"), "--cluster", cluster.addresses)
+    empty = raftstorage("export", str(disk_directory / "empty.fs"), "--cluster", single_node.addresses)
     assert empty.returncode == 1
     assert "is empty" in empty.stderr
 
-    assert raftstorage("import", str(path), "--cluster", cluster.addresses).returncode == 0
+    assert raftstorage("import", str(path), "--cluster", single_node.addresses).returncode == 0
     other = small_file(disk_directory / "other.fs")
-    again = raftstorage("import", str(other), "--cluster", cluster.addresses)
+    again = raftstorage("import", str(other), "--cluster", single_node.addresses)
     assert again.returncode == 2
     assert "is not empty, and is not an earlier state of" in again.stderr
 
     before = other.read_bytes()
-    over = raftstorage("export", str(other), "--cluster", cluster.addresses)
+    over = raftstorage("export", str(other), "--cluster", single_node.addresses)
     assert over.returncode == 2
     assert "not an earlier state of" in over.stderr
     assert other.read_bytes() == before
 
     out = disk_directory / "out.fs"
-    assert raftstorage("export", str(out), "--cluster", cluster.addresses).returncode == 0
+    assert raftstorage("export", str(out), "--cluster", single_node.addresses).returncode == 0
     assert list(transactions(out)) == list(transactions(path))
 
 
@@ -250,7 +252,7 @@ def test_killed_import_resumes(cluster: LocalCluster, disk_directory: Path, wait
 
     path = long_file(disk_directory / "long.fs", 1500)
     storage = ClientStorage(cluster.addresses, consistency="linearizable")
-    with subprocess.Popen(
+    with ForkedPopen(
         [sys.executable, "-m", "raftstorage.ops.cli", "import", str(path), "--cluster", cluster.addresses],
         stdout=subprocess.DEVNULL,
         stderr=subprocess.DEVNULL,
@@ -286,9 +288,9 @@ def test_import_into_a_full_cluster_reports_storage_full(
     assert done.stderr.count("raftstorage: ") == 1
 
 
-def test_export_resumes_after_the_target_ran_out_of_space(cluster: LocalCluster, disk_directory: Path) -> None:
+def test_export_resumes_after_the_target_ran_out_of_space(single_node: LocalCluster, disk_directory: Path) -> None:
     path, out = long_file(disk_directory / "long.fs", 400), disk_directory / "out.fs"
-    assert raftstorage("import", str(path), "--cluster", cluster.addresses).returncode == 0
+    assert raftstorage("import", str(path), "--cluster", single_node.addresses).returncode == 0
     limited = (
         "import resource, signal, sys\n"
         "signal.signal(signal.SIGXFSZ, signal.SIG_IGN)\n"
@@ -296,12 +298,7 @@ def test_export_resumes_after_the_target_ran_out_of_space(cluster: LocalCluster,
         "from raftstorage.ops.cli import app\n"
         "app(sys.argv[1:])"
     )
-    done = subprocess.run(
-        [sys.executable, "-c", limited, "export", str(out), "--cluster", cluster.addresses],
-        capture_output=True,
-        text=True,
-        timeout=120,
-    )
+    done = run_python("-c", limited, "export", str(out), "--cluster", single_node.addresses)
     print(done.stderr)
     assert done.returncode == 1
     assert "File too large" in done.stderr
@@ -310,20 +307,20 @@ def test_export_resumes_after_the_target_ran_out_of_space(cluster: LocalCluster,
     partial = disk_directory / "out.fs.part"
     exported_count = sum(1 for _ in FileIterator(str(partial)))
     assert 0 < exported_count < 401
-    done = raftstorage("export", str(out), "--cluster", cluster.addresses)
+    done = raftstorage("export", str(out), "--cluster", single_node.addresses)
     assert done.returncode == 0
     assert f"exported: {401 - exported_count} transaction" in done.stdout
     assert list(transactions(out)) == list(transactions(path))
     assert sorted(each.name for each in disk_directory.glob("out*")) == ["out.fs", "out.fs.position"]
 
 
-def test_corruption_is_reported_by_offset_and_exit_status(cluster: LocalCluster, disk_directory: Path) -> None:
+def test_corruption_is_reported_by_offset_and_exit_status(single_node: LocalCluster, disk_directory: Path) -> None:
     path = long_file(disk_directory / "long.fs", 30)
     offsets = [each._tpos for each in FileIterator(str(path))]
     data = bytearray(path.read_bytes())
     data[offsets[10] : offsets[10] + 50] = bytes(50)
     path.write_bytes(data)
-    done = raftstorage("import", str(path), "--cluster", cluster.addresses)
+    done = raftstorage("import", str(path), "--cluster", single_node.addresses)
     assert done.returncode == 3
     assert "imported: 30 transactions" in done.stdout
     assert f"skipped: at {offsets[10]}: " in done.stderr
@@ -333,7 +330,7 @@ def test_corruption_is_reported_by_offset_and_exit_status(cluster: LocalCluster,
 # ---- other storages --------------------------------------------------------------------------------------------
 
 
-def test_import_from_and_export_to_a_zeo_server(cluster: LocalCluster, disk_directory: Path) -> None:
+def test_import_from_and_export_to_a_zeo_server(single_node: LocalCluster, disk_directory: Path) -> None:
     import ZEO
 
     path = long_file(disk_directory / "long.fs", 100)
@@ -341,19 +338,19 @@ def test_import_from_and_export_to_a_zeo_server(cluster: LocalCluster, disk_dire
     try:
         config = disk_directory / "zeo.conf"
         config.write_text(f"%import ZEO\n<clientstorage>\n server {address[0]}:{address[1]}\n</clientstorage>\n")
-        done = raftstorage("import", str(config), "--cluster", cluster.addresses)
+        done = raftstorage("import", str(config), "--cluster", single_node.addresses)
         assert done.returncode == 0
         assert "imported: 101 transactions" in done.stdout
         assert "compared: 101 transactions" in done.stdout
         uri = f"zeo://{address[0]}:{address[1]}?wait_timeout=10"
-        assert raftstorage("import", uri, "--cluster", cluster.addresses, "--verify").returncode == 0
+        assert raftstorage("import", uri, "--cluster", single_node.addresses, "--verify").returncode == 0
     finally:
         stop()
 
     target = disk_directory / "target.fs"
     address, stop = ZEO.server(str(target), threaded=False)
     try:
-        done = raftstorage("export", f"zeo://{address[0]}:{address[1]}", "--cluster", cluster.addresses)
+        done = raftstorage("export", f"zeo://{address[0]}:{address[1]}", "--cluster", single_node.addresses)
         assert done.returncode == 0
     finally:
         stop()

@@ -6,6 +6,7 @@ from __future__ import annotations
 
 import json
 import random
+import socket
 import subprocess
 import sys
 import time
@@ -25,6 +26,9 @@ from ZODB.serialize import referencesf
 
 from tests.support import sample_database as databases
 from tests.support.command_helpers import raftstorage
+from tests.support.commands import run_python
+from tests.support.forks import ForkedPopen
+from tests.support.polling import wait_for
 
 if TYPE_CHECKING:
     from raftstorage.ops.local import LocalCluster
@@ -100,11 +104,11 @@ def test_data_fs_with_blobs_round_trips(
 
 
 def test_export_killed_during_a_blob_resumes(
-    cluster: LocalCluster, disk_directory: Path, source: tuple[Path, Path]
+    single_node: LocalCluster, disk_directory: Path, source: tuple[Path, Path]
 ) -> None:
     path, blobs = source
     out, out_blobs = disk_directory / "out.fs", disk_directory / "out-blobs"
-    done("import", path, "--blob-dir", blobs, "--cluster", cluster.addresses)
+    done("import", path, "--blob-dir", blobs, "--cluster", single_node.addresses)
     program = (
         "import io, os, shutil, signal, sys\n"
         "copy = shutil.copyfileobj\n"
@@ -117,8 +121,8 @@ def test_export_killed_during_a_blob_resumes(
         "from raftstorage.ops.cli import app\n"
         "app(sys.argv[1:])"
     )
-    arguments = ["export", str(out), "--blob-dir", str(out_blobs), "--cluster", cluster.addresses]
-    killed = subprocess.run([sys.executable, "-c", program, *arguments], capture_output=True, timeout=120)
+    arguments = ["export", str(out), "--blob-dir", str(out_blobs), "--cluster", single_node.addresses]
+    killed = run_python("-c", program, *arguments)
     assert killed.returncode == -9
     assert not out.exists()
     (left,) = (out_blobs / "tmp").iterdir()
@@ -129,7 +133,7 @@ def test_export_killed_during_a_blob_resumes(
     assert list((out_blobs / "tmp").iterdir()) == []
 
 
-def test_large_blob_is_transferred_in_bounded_memory(cluster: LocalCluster, disk_directory: Path) -> None:
+def test_large_blob_is_transferred_in_bounded_memory(single_node: LocalCluster, disk_directory: Path) -> None:
     megabytes = 128
     program = (
         "import json, sys\n"
@@ -157,7 +161,7 @@ def test_large_blob_is_transferred_in_bounded_memory(cluster: LocalCluster, disk
         "print(json.dumps([measured(in_), measured(out)]))\n"
     )
     found = subprocess.run(
-        [sys.executable, "-c", program, str(disk_directory), cluster.addresses, str(megabytes)],
+        [sys.executable, "-c", program, str(disk_directory), single_node.addresses, str(megabytes)],
         capture_output=True,
         text=True,
         timeout=280,
@@ -187,38 +191,40 @@ def zeo_server(path: Path, blobs: Path, directory: Path) -> Iterator[tuple[Path,
         f"%import ZEO\n<clientstorage>\n server {address[0]}:{address[1]}\n wait-timeout 60\n"
         f" blob-dir {directory}/zeo-cache\n</clientstorage>\n"
     )
-    with subprocess.Popen(
+    with ForkedPopen(
         [sys.executable, "-m", "ZEO.runzeo", "-C", str(directory / "zeo-server.conf")], cwd=directory
     ) as server:
         try:
+            # A ZEO client that is refused tries again only after a second or more.
+            wait_for(lambda: socket.create_connection(address), "the ZEO server", retry_on=(OSError,)).close()
             yield config, address
         finally:
             server.terminate()
 
 
 def test_zeo_server_with_blobs_is_imported_while_in_use(
-    cluster: LocalCluster, disk_directory: Path, source: tuple[Path, Path]
+    single_node: LocalCluster, disk_directory: Path, source: tuple[Path, Path]
 ) -> None:
     path, blobs = source
     count = databases.blobs_in(databases.of_file(path, blobs))
     out, out_blobs = disk_directory / "out.fs", disk_directory / "out-blobs"
     with zeo_server(path, blobs, disk_directory) as (config, address):
-        report = done("import", config, "--cluster", cluster.addresses)
+        report = done("import", config, "--cluster", single_node.addresses)
         assert report["copied"]["blobs"] == report["compared"]["blobs"] == count
         add(ZEO.client(address, blob_dir=str(disk_directory / "application")), "new", b"new" * 300_000)
-        report = done("import", config, "--cluster", cluster.addresses, "--verify")
+        report = done("import", config, "--cluster", single_node.addresses, "--verify")
         assert (report["copied"]["blobs"], report["compared"]["blobs"]) == (1, count + 1)
-    done("export", out, "--blob-dir", out_blobs, "--cluster", cluster.addresses)
+    done("export", out, "--blob-dir", out_blobs, "--cluster", single_node.addresses)
     assert databases.of_file(out, out_blobs) == databases.of_file(path, blobs)
 
 
 def test_export_of_blobs_to_zeo_fails_with_a_clear_error(
-    cluster: LocalCluster, disk_directory: Path, source: tuple[Path, Path]
+    single_node: LocalCluster, disk_directory: Path, source: tuple[Path, Path]
 ) -> None:
     path, blobs = source
-    done("import", path, "--blob-dir", blobs, "--cluster", cluster.addresses)
+    done("import", path, "--blob-dir", blobs, "--cluster", single_node.addresses)
     with zeo_server(disk_directory / "target.fs", disk_directory / "target", disk_directory) as (config, _):
-        process = raftstorage("export", str(config), "--cluster", cluster.addresses)
+        process = raftstorage("export", str(config), "--cluster", single_node.addresses)
     assert process.returncode == 1
     assert "does not support blobs, but object" in process.stderr
     assert process.stderr.count("raftstorage: ") == 1
@@ -267,50 +273,50 @@ def of_config(config: Path) -> list[tuple[Any, ...]]:
 
 @BOTH
 def test_a_relstorage_is_a_source(
-    cluster: LocalCluster, disk_directory: Path, relstorage: Callable[..., Path], rng: random.Random
+    single_node: LocalCluster, disk_directory: Path, relstorage: Callable[..., Path], rng: random.Random
 ) -> None:
     """The import continues incrementally after the source is changed and packed."""
     config = relstorage("source")
     databases.fill(opened(config), rng)
     expected = of_config(config)
-    report = done("import", config, "--cluster", cluster.addresses)
+    report = done("import", config, "--cluster", single_node.addresses)
     assert report["copied"]["blobs"] == databases.blobs_in(expected) == databases.BLOBS
     add(opened(config), "new", b"new" * 300_000)
-    assert done("import", config, "--cluster", cluster.addresses, "--verify")["copied"]["blobs"] == 1
+    assert done("import", config, "--cluster", single_node.addresses, "--verify")["copied"]["blobs"] == 1
     storage = opened(config)
     storage.pack(time.time() + 1000, referencesf)
     storage.close()
     assert of_config(config) != expected
-    assert done("import", config, "--cluster", cluster.addresses, "--verify")["copied"]["transactions"] == 0
+    assert done("import", config, "--cluster", single_node.addresses, "--verify")["copied"]["transactions"] == 0
     out, out_blobs = disk_directory / "out.fs", disk_directory / "out-blobs"
-    done("export", out, "--blob-dir", out_blobs, "--cluster", cluster.addresses)
+    done("export", out, "--blob-dir", out_blobs, "--cluster", single_node.addresses)
     assert databases.of_file(out, out_blobs)[: len(expected)] == expected
 
 
 @BOTH
 def test_a_relstorage_is_a_target(
-    cluster: LocalCluster, source: tuple[Path, Path], relstorage: Callable[..., Path]
+    single_node: LocalCluster, source: tuple[Path, Path], relstorage: Callable[..., Path]
 ) -> None:
     path, blobs = source
     config = relstorage("target")
-    done("import", path, "--blob-dir", blobs, "--cluster", cluster.addresses)
-    report = done("export", config, "--cluster", cluster.addresses, "--verify")
+    done("import", path, "--blob-dir", blobs, "--cluster", single_node.addresses)
+    report = done("export", config, "--cluster", single_node.addresses, "--verify")
     assert report["compared"]["blobs"] == databases.BLOBS
     # RelStorage does not store the `data_txn` of undo records.
     assert databases.without_hints(of_config(config)) == databases.without_hints(databases.of_file(path, blobs))
     add(FileStorage(str(path), blob_dir=str(blobs)), "new", b"new" * 300_000)
-    done("import", path, "--blob-dir", blobs, "--cluster", cluster.addresses)
-    assert done("export", config, "--cluster", cluster.addresses)["copied"]["blobs"] == 1
+    done("import", path, "--blob-dir", blobs, "--cluster", single_node.addresses)
+    assert done("export", config, "--cluster", single_node.addresses)["copied"]["blobs"] == 1
     assert databases.without_hints(of_config(config)) == databases.without_hints(databases.of_file(path, blobs))
 
 
 def test_history_free_relstorage_is_reported(
-    cluster: LocalCluster, disk_directory: Path, source: tuple[Path, Path], relstorage: Callable[..., Path]
+    single_node: LocalCluster, disk_directory: Path, source: tuple[Path, Path], relstorage: Callable[..., Path]
 ) -> None:
     path, blobs = source
-    done("import", path, "--blob-dir", blobs, "--cluster", cluster.addresses)
+    done("import", path, "--blob-dir", blobs, "--cluster", single_node.addresses)
     config = relstorage("free", keep_history=False)
-    report = done("export", config, "--cluster", cluster.addresses, "--verify")
+    report = done("export", config, "--cluster", single_node.addresses, "--verify")
     assert "keeps no history" in report["notes"][0]
     latest = {r[0]: r for each in databases.of_file(path, blobs) for r in each[5]}
     assert {r[0]: r for each in of_config(config) for r in each[5] if r[2]} == {

@@ -44,7 +44,7 @@ def small(disk_directory: Path) -> Iterator[SmallDisk]:
 
 
 @pytest.fixture
-def source(cluster: LocalCluster, disk_directory: Path, rng: random.Random) -> tuple[Path, Path]:
+def source(single_node: LocalCluster, disk_directory: Path, rng: random.Random) -> tuple[Path, Path]:
     """A Data.fs and its blob directory, which have also been imported into the cluster."""
     path, blobs = disk_directory / "Data.fs", disk_directory / "blobs"
     db = ZODB.DB(FileStorage(str(path), blob_dir=str(blobs)))
@@ -53,7 +53,8 @@ def source(cluster: LocalCluster, disk_directory: Path, rng: random.Random) -> t
             connection.root()[f"blob {n}"] = Blob(rng.randbytes(SIZE))
     db.close()
     assert (
-        raftstorage("import", str(path), "--blob-dir", str(blobs), "--cluster", cluster.addresses).returncode == 0
+        raftstorage("import", str(path), "--blob-dir", str(blobs), "--cluster", single_node.addresses).returncode
+        == 0
     )
     return path, blobs
 
@@ -71,10 +72,10 @@ def whole_files(directory: Path, blobs: Path) -> int:
 
 
 def test_export_resumes_once_there_is_space(
-    cluster: LocalCluster, source: tuple[Path, Path], small: SmallDisk
+    single_node: LocalCluster, source: tuple[Path, Path], small: SmallDisk
 ) -> None:
     out, out_blobs = small.path / "out.fs", small.path / "blobs"
-    arguments = ["export", str(out), "--blob-dir", str(out_blobs), "--cluster", cluster.addresses]
+    arguments = ["export", str(out), "--blob-dir", str(out_blobs), "--cluster", single_node.addresses]
     result = raftstorage(*arguments)
     assert result.returncode == 1
     assert (
@@ -94,10 +95,10 @@ def test_export_resumes_once_there_is_space(
 
 
 def test_export_names_the_full_temporary_directory(
-    cluster: LocalCluster, source: tuple[Path, Path], small: SmallDisk, disk_directory: Path
+    single_node: LocalCluster, source: tuple[Path, Path], small: SmallDisk, disk_directory: Path
 ) -> None:
     out, out_blobs = disk_directory / "out.fs", disk_directory / "out-blobs"
-    arguments = ["export", str(out), "--blob-dir", str(out_blobs), "--cluster", cluster.addresses]
+    arguments = ["export", str(out), "--blob-dir", str(out_blobs), "--cluster", single_node.addresses]
 
     def export() -> subprocess.CompletedProcess[str]:
         return subprocess.run(
@@ -124,9 +125,9 @@ def test_export_names_the_full_temporary_directory(
 
 
 def test_application_continues_once_there_is_space(
-    cluster: LocalCluster, source: tuple[Path, Path], small: SmallDisk, open_storage: Callable[..., Any]
+    single_node: LocalCluster, source: tuple[Path, Path], small: SmallDisk, open_storage: Callable[..., Any]
 ) -> None:
-    storage = open_storage(cluster.addresses, blob_dir=small.path / "blobs", consistency="linearizable")
+    storage = open_storage(single_node.addresses, blob_dir=small.path / "blobs", consistency="linearizable")
     db = ZODB.DB(storage)
     with db.transaction() as connection:
         root = connection.root()
