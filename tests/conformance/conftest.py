@@ -7,18 +7,23 @@ import itertools
 import os
 import shutil
 import tempfile
+import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
+from unittest import mock
 
 import pytest
 from raftstorage.ops.local import LocalCluster
 from raftstorage.proto import DATABASES_LEVEL
+from ZODB.tests.MTStorage import StorageClientThread
 
 from tests.support.commands import ForkedCluster, start_fork_server
 from tests.support.polling import wait_for
 
 #: Half the usual election timeout, because most clusters serve only one test.
 FAST_ELECTIONS = {"tick_ms": 25}
+#: Long enough for a thread switch. ZODB's storage threads sleep for 10 ms, mostly with the commit lock held.
+THREAD_PAUSE_SECONDS = 0.002
 _HOME = tempfile.gettempdir()  # read before a ZODB test changes it
 
 
@@ -64,6 +69,12 @@ def _restore_directories() -> Iterator[None]:
     yield
     os.chdir(previous_cwd)
     tempfile.tempdir = temporary
+
+
+@pytest.fixture(autouse=True)
+def _shorten_thread_pauses() -> Iterator[None]:
+    with mock.patch.object(StorageClientThread, "pause", lambda _: time.sleep(THREAD_PAUSE_SECONDS)):
+        yield
 
 
 @contextlib.contextmanager

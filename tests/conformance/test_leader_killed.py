@@ -48,6 +48,11 @@ THREADS = 8
 RACE_TIMEOUT_SECONDS = 240
 
 
+@pytest.fixture(autouse=True)
+def _shorten_thread_pauses() -> None:
+    """Keep ZODB's own pauses, so that a test lasts for several leaders."""
+
+
 class Killer:
     """Repeatedly kills the leader with SIGKILL and restarts it, until stopped."""
 
