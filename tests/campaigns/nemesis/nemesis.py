@@ -67,7 +67,7 @@ class Report:
 @dataclass(frozen=True)
 class Plan:
     """Parameters of a run. `longest` limits a fault's seconds. `enough` commits must be acknowledged during
-    faults.
+    faults. `pause` is the mean number of seconds between a client's transactions.
     """
 
     seed: int
@@ -77,6 +77,7 @@ class Plan:
     longest: float = 4.0
     enough: int = 50
     damage: bool = True
+    pause: float = 0.01
 
 
 class Run:
@@ -192,7 +193,7 @@ def start_run(
     """Start a cluster and its clients. An error in the block is annotated with the tail of each node's log."""
     with Namespaces(plan.nodes) as network, NemesisCluster(network, directory, small_disks=small_disks) as cluster:
         try:
-            with Workload(cluster.addresses, plan.clients, rng) as workload:
+            with Workload(cluster.addresses, plan.clients, rng, pause=plan.pause) as workload:
                 yield Run(cluster, workload, plan.seed, log)
         except (AssertionError, ClusterError) as error:
             for i in range(plan.nodes):

@@ -21,7 +21,7 @@ from raftstorage.ops.drills.target import Fault, query_state
 from raftstorage.ops.local import ProcessHandle
 from rich.console import Console
 
-from tests.support.commands import ForkedProcess, run_command
+from tests.support.commands import FORKING_SUBPROCESS, ForkedProcess, run_command
 from tests.support.manual import read_blocks
 from tests.support.polling import wait_for
 
@@ -75,6 +75,7 @@ def test_two_leaders_killed_under_two_writers(tmp_path: Path) -> None:
 def test_remaining_drills_run_once_on_one_cluster(disk_directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     terminal = Console(file=(screen := StringIO()), force_terminal=True, no_color=True, width=120)
     monkeypatch.setattr("raftstorage.ops.output.progress.Console", lambda **_: terminal)
+    monkeypatch.setattr("raftstorage.ops.child.subprocess", FORKING_SUBPROCESS)
     lines: list[str] = []
     short = {each.name: replace(each, times=1, min_fault_seconds=0.0) for each in DRILLS[1:]}
     each_node = short["rolling-restart"].select_victims
@@ -82,7 +83,8 @@ def test_remaining_drills_run_once_on_one_cluster(disk_directory: Path, monkeypa
         short["rolling-restart"], select_victims=lambda state, site: each_node(state, site)[-2:]
     )
     with FullDiskAwaitingSite(ForkedFaultInjectionCluster(3, disk_directory / "cluster"), learner=True) as site:
-        session = DrillSession(site.addresses, [], Load(writers=1, seconds_between=0.0), lines.append)
+        load = Load(writers=1, seconds_between=0.0, pause_seconds=0.01)
+        session = DrillSession(site.addresses, [], load, lines.append)
         injectors = [FaultInjector(each, site, session) for each in short.values()]
         session.run(lambda: [each.run() for each in injectors])
     periods = [each.period for each in injectors]

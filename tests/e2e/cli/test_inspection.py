@@ -210,7 +210,7 @@ def test_intact_nodes_verify_during_writes(
     cluster: LocalCluster, db: ZODB.DB, start_writers: Callable[..., Any]
 ) -> None:
     tid = change(db, "thing")
-    with start_writers(2, cluster.addresses) as busy:
+    with start_writers(2, cluster.addresses, pause=0.02) as busy:
         busy.more(50)
         code, found = verify(cluster, "--tid", tid, "--references")
         assert code == 0

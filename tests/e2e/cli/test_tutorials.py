@@ -11,6 +11,7 @@ import sys
 from pathlib import Path
 from typing import NamedTuple
 
+from tests.support.commands import install_forking_command
 from tests.support.manual import find_blocks
 from tests.support.polling import wait_for
 from tests.support.ports import find_consecutive_ports
@@ -75,8 +76,9 @@ def run_steps(steps: list[Step], directory: Path, environment: dict[str, str] = 
 def run_cluster_steps(steps: list[Step], directory: Path) -> None:
     """Repeat each `status` until the cluster has settled, which it has by the time a reader types the command."""
     set_addresses, *steps = steps
+    environment = ENVIRONMENT | {"PATH": install_forking_command(directory / "bin")}
     for is_status, group in itertools.groupby(steps, key=lambda step: step.is_status):
-        run = functools.partial(run_steps, [set_addresses, *group], directory)
+        run = functools.partial(run_steps, [set_addresses, *group], directory, environment)
         if is_status:
             wait_for(lambda run=run: run() is None, "the output of status", retry_on=(AssertionError,))
         else:

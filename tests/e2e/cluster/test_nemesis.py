@@ -266,7 +266,7 @@ def read_point(response: Any) -> bytes | None:
 def test_mixed_faults(seed: int, disk_directory: Path) -> None:
     """`run` raises if any check fails."""
     _skip_if(network.namespaces_skip_reason())
-    report = run(Plan(seed, 22.0), print, disk_directory / "cluster")
+    report = run(Plan(seed, 22.0, pause=0.04), print, disk_directory / "cluster")
     assert report.checked is not None
     assert report.checked.linearizable > 0
 

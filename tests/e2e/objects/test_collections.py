@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 from raftstorage.client import open as open_database
 from raftstorage.client.collections import Collection, each
 
+from tests.support.forks import ForkedPopen
 from tests.unit.client.collections.library import Author, Book
 
 if TYPE_CHECKING:
@@ -59,9 +60,7 @@ def test_indexes_are_consistent_after_failovers(cluster: LocalCluster) -> None:
                 Book, key="isbn", unique=["slug"], indexes=["title", each("tags")], text=["title"]
             )
         writers = [
-            subprocess.Popen(
-                [sys.executable, "-c", WRITER, db_address, str(number)], stdout=subprocess.PIPE, text=True
-            )
+            ForkedPopen([sys.executable, "-c", WRITER, db_address, str(number)], stdout=subprocess.PIPE, text=True)
             for number in range(3)
         ]
         for writer in writers:

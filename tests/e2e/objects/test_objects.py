@@ -11,6 +11,7 @@ from hypothesis import HealthCheck, Phase, settings
 from hypothesis.stateful import precondition, rule, run_state_machine_as_test
 from raftstorage.client import open as open_database
 
+from tests.support.forks import ForkedPopen
 from tests.unit.client.objects.model import Cells
 
 if TYPE_CHECKING:
@@ -68,7 +69,7 @@ def test_workers_share_a_queue(cluster: LocalCluster) -> None:
     with open_database(db_address) as db, db.transaction() as connection:
         connection.root["queue"] = OOBTree({number: f"job {number}" for number in range(jobs)})
     workers = [
-        subprocess.Popen(
+        ForkedPopen(
             [sys.executable, "-c", WORKER, db_address], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
         )
         for _ in range(count)
