@@ -6,6 +6,7 @@ import json
 import re
 import shutil
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from pathlib import Path
 
@@ -54,13 +55,18 @@ def test_node_without_a_majority_can_be_inspected_and_exported(tmp_path: Path) -
         for lost in (0, 1):
             cluster.kill(lost)
         args = ("export", str(tmp_path / "Data.fs"), "--cluster", cluster.address(2), "--wait-timeout", "2")
-        status, _, err = raftstorage(*args)
-        assert (status, "use --without-majority to export from the reachable nodes" in err) == (1, True)
-        status, out, err = raftstorage(*args, "--without-majority")
-        assert (status, f"up to {latest}" in out) == (0, True), err
         read_options = ("--addresses", cluster.address(2), "--wait-timeout", "2")
-        for command in (("log", "-n", "1"), ("show", latest)):
-            status, out, err = raftstorage(*command, *read_options)
+        with ThreadPoolExecutor() as threads:  # each command spends its time waiting for a leader
+            reads = [
+                threads.submit(raftstorage, *each, *read_options)
+                for each in (("log", "-n", "1"), ("show", latest))
+            ]
+            status, _, err = raftstorage(*args)
+            assert (status, "use --without-majority to export from the reachable nodes" in err) == (1, True)
+            status, out, err = raftstorage(*args, "--without-majority")
+            assert (status, f"up to {latest}" in out) == (0, True), err
+        for read in reads:
+            status, out, err = read.result()
             assert (status, latest in out, "may be missing from this output" in err) == (0, True, True), err
 
 

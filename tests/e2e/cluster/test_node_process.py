@@ -271,7 +271,7 @@ def test_node_waiting_to_join_stops_on_a_signal(node: OneNode, enters: list[str]
     args = ["--dir", str(node.directory), "--listen", node.address, *enters]
     for _ in range(2):  # the directory can be reused
         process = node.fork("raftstorage.node", *args)
-        with grpc.insecure_channel(node.address) as channel:
+        with grpc.insecure_channel(node.address, [("grpc.initial_reconnect_backoff_ms", 100)]) as channel:
             stub = admin_pb2_grpc.AdminStub(channel)
             stub.Identify(admin_pb2.IdentifyRequest(), timeout=SECONDS, wait_for_ready=True)
         process.send_signal(number)

@@ -19,8 +19,8 @@ if TYPE_CHECKING:
 
 
 @contextmanager
-def following(site: LocalCluster, secondary: LocalCluster, errors: Path) -> Iterator[ForkedProcess]:
-    process = ForkedProcess(COMMAND, ["follow", site.addresses, "--to", secondary.addresses], errors)
+def following(site: LocalCluster, secondary: LocalCluster, errors: Path, *options: str) -> Iterator[ForkedProcess]:
+    process = ForkedProcess(COMMAND, ["follow", site.addresses, "--to", secondary.addresses, *options], errors)
     try:
         read_until(process.stdout, "replicating from")
         yield process

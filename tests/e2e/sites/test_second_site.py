@@ -170,7 +170,7 @@ def test_replication_resumes_after_a_wan_outage(
     with Editor(site.addresses, tmp_path / "blobs") as editor:
         wait_for(lambda: editor.commits > 10, "some commits")
         site.link.spare_existing_connections()
-        with following(site, secondary, errors):
+        with following(site, secondary, errors, "--wait-timeout=10s"):
             wait_for(lambda: secondary.status(0).followed.complete > 0, "the first complete pass")
             site.link.cut()
             last, before = secondary.status(0).last_tid, editor.commits
@@ -575,6 +575,7 @@ def test_a_site_of_an_earlier_release_is_followed_after_a_rolling_upgrade(
                 wait_for(lambda: editor.commits > 30, "some commits")
                 with open_database(site.addresses) as db:
                     db.pack()
+                editor.pause = 0.1  # more commits would only lengthen the catch-up
                 wait_for(lambda: "upgrade all nodes" in errors.read_text(), "the failure to be logged", 60)
                 for i in range(3):
                     site.stop(i)
