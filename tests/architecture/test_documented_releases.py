@@ -15,7 +15,6 @@ MEASUREMENT_LABELS = {
     "docs/concepts/guarantees.md": ["20 crashes with 0.12.0", "in version 0.9.0", "process, with 0.11.0"],
     "docs/concepts/performance.md": ["comparisons are for RaftStorage 0.12.0"],
     "docs/operations/object-stores.md": ["measured with 0.10.0"],
-    "docs/operations/sizing.md": ["Resource (0.7.0)"],
 }
 
 RELEASES = re.findall(r"^## (\d\S+)", (ROOT / "CHANGELOG.md").read_text("utf-8"), re.MULTILINE)
