@@ -1,4 +1,7 @@
-"""No job uses a directory before an overlap is ruled out: a table of locations, links and broken mounts."""
+"""No job that deletes blobs runs before an overlap is ruled out: a table of locations, links and broken mounts.
+
+The backup job deletes no file that a blob store can have, so it waits only for its own directory.
+"""
 
 import errno
 import itertools
@@ -37,7 +40,7 @@ def list_permitted(options):
 
 @pytest.mark.parametrize("offload_after", ["", "1d"])
 @pytest.mark.parametrize("state", ["works", "hangs", "fails"])
-def test_jobs_run_exactly_if_both_directories_are_known_to_be_apart(
+def test_jobs_wait_until_their_directories_are_known_to_be_safe(
     tmp_path, wait_for, monkeypatch, state, offload_after
 ):
     for name in ("a", "a-b", "mount", "local"):
@@ -67,7 +70,8 @@ def test_jobs_run_exactly_if_both_directories_are_known_to_be_apart(
                     monitor.start()
                     node.callback(monitor.stop)
                     if not is_known:
-                        assert not list_permitted(options.with_stores(monitor.stores)), paths
+                        permitted = {"backup"} if paths[0].startswith("a") else set()
+                        assert list_permitted(options.with_stores(monitor.stores)) == permitted, paths
                         assert monitor.list_obstacles(), paths
                 expected = [str(tmp_path / first), str(tmp_path / second)]
                 wait_for(lambda: list(monitor.stores.values()) == expected, f"the links of {paths}")  # noqa: B023
