@@ -13,7 +13,6 @@ PAGES_ABOUT_RELEASES = {"CHANGELOG.md", "docs/reference/upgrade-steps.md", "docs
 #: The labels of figures that await a new measurement, by page. Delete a label here when its figures are replaced.
 MEASUREMENT_LABELS = {
     "docs/concepts/guarantees.md": ["20 crashes with 0.12.0", "in version 0.9.0", "process, with 0.11.0"],
-    "docs/concepts/performance.md": ["comparisons are for RaftStorage 0.12.0"],
     "docs/operations/object-stores.md": ["measured with 0.10.0"],
 }
 
