@@ -10,11 +10,6 @@ from raftstorage.proto import SOFTWARE_VERSION
 
 ROOT = Path(__file__).parents[2]
 PAGES_ABOUT_RELEASES = {"CHANGELOG.md", "docs/reference/upgrade-steps.md", "docs/reference/versions.md"}
-#: The labels of figures that await a new measurement, by page. Delete a label here when its figures are replaced.
-MEASUREMENT_LABELS = {
-    "docs/concepts/guarantees.md": ["20 crashes with 0.12.0", "in version 0.9.0", "process, with 0.11.0"],
-    "docs/operations/object-stores.md": ["measured with 0.10.0"],
-}
 
 RELEASES = re.findall(r"^## (\d\S+)", (ROOT / "CHANGELOG.md").read_text("utf-8"), re.MULTILINE)
 _RELEASE = re.compile(
@@ -34,9 +29,6 @@ def test_no_other_page_names_a_release() -> None:
     found = []
     for path in [*ROOT.glob("*.md"), *(ROOT / "docs").rglob("*.md"), *(ROOT / "helm").rglob("*.md")]:
         page, text = path.relative_to(ROOT).as_posix(), path.read_text("utf-8")
-        for label in MEASUREMENT_LABELS.get(page, []):
-            assert label in text, f"{page} no longer has {label!r}: delete it from MEASUREMENT_LABELS"
-            text = text.replace(label, "")
         if page not in PAGES_ABOUT_RELEASES:
             found += [f"{page}: {line}" for line in find_lines_with_releases(text)]
     assert found == [], "describe the present release, or move the fact to versions.md or upgrade-steps.md"
