@@ -42,8 +42,6 @@ MAX_PAUSE_SECONDS = 10.0
 #: How long `status` may report a problem that has ended.
 MAX_FORGET_SECONDS = 15.0
 FAULT_SECONDS = 14.0
-#: An operation that ends this soon after a fault may have received its response before the fault.
-IN_FLIGHT_SECONDS = 2.0
 #: Which backend a client gets depends on the balancer's rotation, so each way in has several clients.
 WRITERS_PER_WAY = 4
 KNOBS = ("sync_ms", "sync_errno", "clock_seconds")
@@ -107,7 +105,6 @@ class Lab(ExitStack):
 
     `time_scale` multiplies all time limits, for a machine that is not idle. `has_peers` adds Prometheus and etcd.
     The voters run in the interpreters `node_pythons`, which repeat if there are fewer of them.
-    With `ends_faults_early`, a fault that permits commits ends as soon as all clients have worked despite it.
     """
 
     def __init__(
@@ -119,10 +116,8 @@ class Lab(ExitStack):
         has_peers: bool = True,
         runs: Runs = ONE_RUN,
         node_pythons: Sequence[str] = (),
-        ends_faults_early: bool = False,
     ) -> None:
         super().__init__()
-        self._ends_faults_early = ends_faults_early
         self.directory, self.layout, self.time_scale = directory, layout, time_scale
         self.nodes = tuple(f"n{number}" for number in range(1, layout.nodes + 1))
         self._pythons = dict(zip(self.nodes, cycle(node_pythons), strict=False))
@@ -151,11 +146,8 @@ class Lab(ExitStack):
     def wait_until(self, condition: Callable[[], object], seconds: float, what: str) -> None:
         """Poll `condition`, and record a shortfall if it does not hold within `seconds`."""
         deadline = time.monotonic() + seconds * self.time_scale
-        checked_at = time.monotonic()
         while not (holds := condition()) and time.monotonic() < deadline:
-            is_slow = time.monotonic() - checked_at > 0.1  # a check may start an interpreter
-            time.sleep(0.25 * (self.time_scale if is_slow else 1))
-            checked_at = time.monotonic()
+            time.sleep(0.25 * self.time_scale)  # a check may start an interpreter
         self.expect(holds, f"waited {seconds * self.time_scale:.0f} s in vain until {what}")
 
     # ---- setup ----
@@ -414,13 +406,7 @@ class Lab(ExitStack):
         With a `limit` of None, no commit can succeed, which the operator must be told.
         """
         began, outcome = self.fault_began, self.outcome
-        if limit is not None and self._ends_faults_early:
-            time.sleep(IN_FLIGHT_SECONDS)
-            settled = time.monotonic()
-            while time.monotonic() < began + seconds and not self.have_clients_worked_since(settled):
-                time.sleep(0.25)
-        else:
-            time.sleep(max(0.0, began + seconds - time.monotonic()))
+        time.sleep(max(0.0, began + seconds - time.monotonic()))
         if limit is not None and self.time_scale > 1:
             since = time.monotonic()
             self.wait_until(lambda: self.have_clients_worked_since(since), limit, "all clients worked again")

@@ -16,7 +16,7 @@ from tests.campaigns.hosts.scenarios import SCENARIOS
 def test_writes_resume_after_partial_failures(tmp_path):
     if reason := find_skip_reason():
         pytest.skip(reason)
-    with Lab(tmp_path, Layout(has_proxies=True), time_scale=6, has_peers=False, ends_faults_early=True) as lab:
+    with Lab(tmp_path, Layout(has_proxies=True), time_scale=6, has_peers=False) as lab:
         lab.start()
         for name in ("stalled-proxies", "clients-cut-from-leader", "hung-disk-majority"):
             lab.begin(name)
