@@ -77,12 +77,14 @@ async def test_the_last_report_has_the_totals(engine: MemoryEngine, each_step: N
 async def test_other_tasks_run_between_the_slices(engine: MemoryEngine) -> None:
     """Under this mock clock, every step uses up its slice, however fast the machine is."""
     engine.state.time_budget.clock = itertools.count(step=2 * admin.SLICE_SECONDS).__next__
-    turns = 0
+    turns, longest = 0, 0.0
 
     async def count_turns() -> None:
-        nonlocal turns
+        nonlocal turns, longest
         while True:
+            begun = time.thread_time()
             await asyncio.sleep(0)
+            longest = max(longest, time.thread_time() - begun)
             turns += 1
 
     task = asyncio.create_task(count_turns())
@@ -91,6 +93,7 @@ async def test_other_tasks_run_between_the_slices(engine: MemoryEngine) -> None:
         *_, last = await reports(Verifier(), engine)
     task.cancel()
     assert turns >= last.records / ITEMS_PER_STEP > 1
+    assert longest < 0.5, "one time slice blocked the event loop for too long"
 
 
 @run

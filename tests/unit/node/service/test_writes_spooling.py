@@ -103,7 +103,7 @@ async def test_a_spool_is_synced_in_batches_and_read_back_whole(tmp_path, disk, 
 
 @run
 async def test_the_last_batch_counts_as_a_votes_memory(tmp_path, disk):
-    """Two parts complete no batch, so a node keeps them in memory. An embedded database writes them at once."""
+    """A node buffers parts until they fill a batch, but an embedded database writes each part immediately."""
     used_bytes = []
     for syncs_spools in (True, False):
         async with start_leader(tmp_path, syncs_spools=syncs_spools) as env:
