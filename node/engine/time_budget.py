@@ -44,6 +44,7 @@ class TimeBudget:
         applying: Applies log entries.
         background: Runs packs and verifications, which pause as a `Pacer` says.
         count_requests, is_gil_contended: See `Pacer`. The storage service sets them.
+        load_count: The number of LoadBefore requests received. A copy reads with other requests.
     """
 
     def __init__(self) -> None:
@@ -54,6 +55,7 @@ class TimeBudget:
         self.applying, self.background = Lane(self, APPLY_SHARE_SECONDS), Lane(self)
         self.count_requests: Callable[[], int] = int
         self.is_gil_contended: Callable[[], bool] = bool
+        self.load_count = 0
 
     def create_pacer(self, max_factor: float) -> Pacer:
         """Return the pacer for a job that begins now."""

@@ -98,7 +98,7 @@ class SharedResources:
     Attributes:
         services: The service of each database, by its number.
         sessions: The sessions of all databases.
-        request_count: The number of client requests received, except those of clients that wait for a pack.
+        request_count: The number of client requests received, except loads and the polls for a pack's progress.
         spool_lock: Held while a spool is flushed, which bounds the unsynced data of all spools together.
         tier_reader: Reads offloaded blobs from the blob store.
     """

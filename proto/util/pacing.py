@@ -9,6 +9,9 @@ from __future__ import annotations
 from collections.abc import Callable
 
 PAUSE_SECONDS_PER_REQUEST = 0.002
+#: The load of a single object counts as this many requests. A page loads one object at a time, so the pause must
+#: outlast a cold read, a round trip and the application's work. Otherwise every load waits for a slice of the job.
+REQUESTS_PER_LOAD = 8
 #: Unused pause time is kept up to this limit, because a busy client visits the replicas in turn. A job that took
 #: the time between two visits would delay the next visit, and take the CPU from other programs on the machine.
 MAX_SAVED_SECONDS = 0.1

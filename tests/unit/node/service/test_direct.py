@@ -159,3 +159,39 @@ async def test_a_direct_stream_needs_a_session_with_room_and_allows_only_some_ca
                 await connect(env, session)
             with pytest.raises(ConnectionError):
                 await ask(stream, abort=pb.Abort(transaction_id=b"line" * 4))
+
+
+@pytest.mark.parametrize(
+    ("is_direct", "call", "pause_ms"),
+    [
+        (True, "load", 16),
+        (True, "load with siblings", 16),
+        (False, "load", 16),
+        (True, "barrier", 2),
+        (True, "vote", 2),
+        (False, "a copy's page", 2),
+        (False, "a copy's large record", 2),
+    ],
+)
+def test_only_a_load_buys_a_long_pause_of_the_jobs(is_direct: bool, call: str, pause_ms: int) -> None:
+    @run
+    async def test() -> None:
+        async with world() as env:
+            client = env.connect()
+            with closing(await connect(env, (await client.hello()).welcome.session)) as stream:
+                tid = (await client.commit(1, 2)).committed.tid
+                load = {"oid": oid(2), "before": next_tid(tid)}
+                request = {
+                    "load": {"load_before": pb.LoadBefore(**load)},
+                    "load with siblings": {"load_before": pb.LoadBefore(**load, siblings=[oid(0)])},
+                    "barrier": {"read_barrier": pb.ReadBarrier()},
+                    "vote": {"vote": pb.Vote(transaction_id=b"line" * 4, transaction=BODY)},
+                    "a copy's page": {"read_transactions": pb.ReadTransactions()},
+                    "a copy's large record": {"load_serial": pb.LoadSerial(oid=oid(2), serial=tid)},
+                }[call]
+                pacer = env.driver.engine.state.time_budget.create_pacer(max_factor=1)
+                response = await (ask(stream, **request) if is_direct else client.ask(**request))
+                assert not response.HasField("failure")
+                assert pacer.choose_pause(worked_seconds=1) == pytest.approx(pause_ms / 1000)
+
+    test()
