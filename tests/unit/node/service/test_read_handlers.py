@@ -210,6 +210,24 @@ async def test_a_pack_removes_a_large_record_while_it_is_being_read() -> None:
         assert not failed
 
 
+@pytest.mark.parametrize("has_begun", [True, False])
+def test_a_read_that_outlives_its_store_logs_no_error(has_begun: bool, caplog: pytest.LogCaptureFixture) -> None:
+    @run
+    async def test() -> None:
+        engine = filled()
+        scheduler = ReadScheduler(engine, pytest.fail)
+        response: asyncio.Future[pb.Event] = asyncio.get_running_loop().create_future()
+        if not has_begun:
+            engine.state.time_budget.reads.defer(int)  # the lane has no time, so the read is parked
+        scheduler.read(read_handlers.read_transactions, pb.ReadTransactions(start=p64(2000)), response.set_result)
+        scheduler.close()
+        engine.state.store.close()
+        assert (await response).failure.reason == pb.STOPPING
+
+    test()
+    assert not caplog.records
+
+
 @run
 async def test_corruption_found_in_a_later_step_is_fatal() -> None:
     engine = filled()
