@@ -47,7 +47,8 @@ class Target(NamedTuple):
     scratch: str
     objects: int
 
-    def connect(self, *, warm_start: bool = False) -> Any:
+    def connect(self, *, warm_start: bool = False, **options: Any) -> Any:
+        """Open a client. Only RaftStorage takes `options`."""
         blobs = tempfile.mkdtemp(dir=self.scratch)
         if self.system == "zeo":
             host, port = self.address.split(":")
@@ -55,7 +56,7 @@ class Target(NamedTuple):
         if self.system == "relstorage":
             return open_relstorage(self.address, blobs)
         return ClientStorage(
-            self.address, tls=self.tls, consistency="latest", blob_dir=blobs, warm_start=warm_start
+            self.address, tls=self.tls, consistency="latest", blob_dir=blobs, warm_start=warm_start, **options
         )
 
     def run_command(self, *words: object, address_option: str = "--cluster") -> None:
@@ -158,6 +159,7 @@ def load_without_pause(storage: Any) -> None:
 
 
 EVENTS: dict[str, Callable[[Target, Any], Work]] = {
+    "idle": lambda target, storage: partial(time.sleep, 4),
     "loads": lambda target, storage: partial(load_all, storage, target.sample_oids(1000)),
     "commit1": partial(plan_commits, objects=1, commits=500),
     "commit200": partial(plan_commits, objects=200, commits=60),

@@ -16,6 +16,7 @@ from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
+import psutil
 from raftstorage.ops.local import LocalCluster, free_ports
 from ZODB.FileStorage import FileStorage
 
@@ -28,7 +29,7 @@ from tests.support.polling import wait_for
 PREVIOUS_PACK_DAYS = 66
 NODE_COUNTS = {"raft": 3, "single": 1}
 #: The size of the structure `disk` in cold_disk.c.
-VOLUME_STATE_BYTES = 64 + (24 << 20)
+VOLUME_STATE_BYTES = 72 + (24 << 20)
 _LOG_EVERY_LAG = """
 import os, runpy, time
 from raftstorage.node.process.stalls import StallMonitor
@@ -51,7 +52,8 @@ class Volume:
             self._state = mmap.mmap(file.fileno(), 0)
         self.environment = {"LD_PRELOAD": str(library), "COLD_ROOT": f"{root}/", "COLD_STATE": str(path)}
 
-    def turn_on(self, latency_ms: float, cache_bytes: int) -> None:
+    def turn_on(self, latency_ms: float, cache_bytes: int, mb_per_second: int) -> None:
+        struct.pack_into("q", self._state, 64, 4096_000 // mb_per_second)
         struct.pack_into("2q", self._state, 0, int(latency_ms * 1e6), cache_bytes >> 12)
 
     def count_reads(self) -> int:
@@ -81,6 +83,10 @@ class ColdCluster(LocalCluster):
     def sum_cpu_seconds(self) -> float:
         return sum(cpu_seconds(self.pid(i)) for i in self.members)
 
+    def count_file_checks(self) -> int:
+        """Return the number of nodes that are checking their files, which each does in a child process."""
+        return sum(bool(psutil.Process(self.pid(i)).children()) for i in self.members)
+
     def wait_until_idle(self) -> None:
         """Wait until the followers have caught up, and no compaction runs."""
 
@@ -102,13 +108,13 @@ class Servers(NamedTuple):
 class Testbed:
     """The generated site in `directory`, and a prepared copy for each system. The nodes of `python` import it."""
 
-    def __init__(self, directory: Path, objects: int, python: str) -> None:
+    def __init__(self, directory: Path, objects: int, python: str, *, has_large_blobs: bool) -> None:
         self.directory, self.objects, self._python = directory, objects, python
         self._source, self._library = directory / "source", directory / "cold_disk.so"
         if not self._library.exists():
-            generate_site(self._source, objects)
-            source = Path(__file__).with_name("cold_disk.c")
-            subprocess.run(["cc", "-O2", "-shared", "-fPIC", "-o", self._library, source], check=True)
+            generate_site(self._source, objects, has_large_blobs=has_large_blobs)
+        source = Path(__file__).with_name("cold_disk.c")
+        subprocess.run(["cc", "-O2", "-shared", "-fPIC", "-o", self._library, source], check=True)
 
     @contextmanager
     def serve(self, system: str, data: Path, python: str, cache_mib: int = 64) -> Iterator[Servers]:

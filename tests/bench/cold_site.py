@@ -77,11 +77,19 @@ class _CatalogSiteWriter(_SiteWriter):
         self.commit_objects([0, *FOLDERS, *subfolders, *INDEXES, *inner])
 
 
-def generate_site(directory: Path, objects: int) -> None:
+class _MediaSiteWriter(_CatalogSiteWriter):
+    """A site whose blobs have 2 MB on average."""
+
+    def _write_blob(self, path: Path, tid: bytes) -> None:
+        path.parent.mkdir(parents=True)
+        path.write_bytes(self._random.randbytes(self._random.randrange(1 << 18, 4 << 20)))
+
+
+def generate_site(directory: Path, objects: int, *, has_large_blobs: bool) -> None:
     (directory / "blobs").mkdir(parents=True)
     (directory / "blobs/.layout").write_text("bushy")
     with (directory / "Data.fs").open("wb") as file:
-        writer = _CatalogSiteWriter(file, directory / "blobs", objects)
+        writer = (_MediaSiteWriter if has_large_blobs else _CatalogSiteWriter)(file, directory / "blobs", objects)
         for number in range(objects // OBJECTS_PER_DOCUMENT):
             writer.add_document(has_blob=number % 10 == 0)
             if number % 100 == 0:

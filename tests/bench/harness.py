@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
@@ -35,6 +36,11 @@ def measure_alternately(
 def ratio(ones: Sequence[float], others: Sequence[float]) -> float:
     """Return the ratio of the medians, so that it follows from the medians that a report prints beside it."""
     return median(ones) / median(others)
+
+
+def percentile(values: Sequence[float], percent: int) -> float:
+    """Return the smallest of `values` that at least `percent` percent of them do not exceed."""
+    return sorted(values)[math.ceil(len(values) * percent / 100) - 1]
 
 
 def rate(work: Callable[[int], object], seconds: float, threads: int = 1) -> float:

@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import subprocess
 import sys
+from contextlib import suppress
 from pathlib import Path
+
+import psutil
 
 ROOT = Path(__file__).resolve().parents[2]
 
@@ -36,6 +39,13 @@ class Program:
         if line := self._process.stdout.readline():
             return line
         raise RuntimeError(f"{self._process.args!r} ended with status {self._process.wait()}")
+
+    def kill(self) -> None:
+        """Kill the process and the processes that it has started."""
+        with suppress(psutil.NoSuchProcess):
+            process = psutil.Process(self._process.pid)
+            for each in [process, *process.children(recursive=True)]:
+                each.kill()
 
     def __enter__(self) -> Program:
         return self
