@@ -10,15 +10,17 @@ from unittest import mock
 
 import grpc
 import pytest
+from raftstorage.node.engine.types import ApplyResult
 from raftstorage.node.raft.membership import Membership
 from raftstorage.node.replica.driver import LeadershipLost
 from raftstorage.node.service import invalidations
 from raftstorage.node.service.rollback_detection import RollbackDetector, SeenState
+from raftstorage.node.transactions.errors import outcome_event
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.epochs import Epoch, Position
 from raftstorage.proto.tids import next_tid
 
-from tests.unit.node.service.harness import World, oid, run, world
+from tests.unit.node.service.harness import Client, World, oid, run, world
 
 LATER = b"\x7f" * 8
 
@@ -154,6 +156,50 @@ async def test_the_leader_checks_the_last_seen_tid_without_reading_recent_ones(c
         assert reason == {"between": pb.NOT_LEADER, "later": pb.NOT_LEADER, "malformed": pb.INVALID}.get(seen, 0)
         if reason == pb.NOT_LEADER:
             assert await client.code() == grpc.StatusCode.UNAVAILABLE
+
+
+async def propose_without_applying(env: World, *, is_committed: bool) -> tuple[Client, bytes]:
+    """Return a new client, and the tid of another client's transaction that is in the log but not applied."""
+    writer, client = env.connect(), env.connect()
+    await writer.hello()
+    await client.hello()
+    env.driver.held = True
+    await writer.send(commit=pb.Commit(transaction_id=b"w" * 16))
+    await writer.ask(ping=pb.Ping())
+    env.driver.commit_index = env.driver.last_index if is_committed else env.driver.applied_index
+    env.driver.call_after_apply = mock.Mock()
+    return client, env.service._coordinator.last_assigned_tid
+
+
+@run
+async def test_a_tid_that_is_only_proposed_does_not_delay_the_report_of_a_rollback() -> None:
+    """No follower can have applied an uncommitted entry, so the client has that tid from another history."""
+    async with world() as env:
+        client, tid = await propose_without_applying(env, is_committed=False)
+        response = await client.ask(vote=pb.Vote(transaction_id=b"n" * 16, last_seen={"tid": tid}))
+        assert response.failure.reason == pb.NOT_LEADER
+
+
+@run
+async def test_the_requests_behind_a_vote_that_has_timed_out_are_served() -> None:
+    async with world() as env:
+        client, tid = await propose_without_applying(env, is_committed=True)
+        ahead = await client.send(vote=pb.Vote(transaction_id=b"a" * 16, last_seen={"tid": tid}))
+        await client.ask(ping=pb.Ping())
+        deadline, _ = env.service._deferred.queue[0]
+        behind = await client.send(vote=pb.Vote(transaction_id=b"b" * 16))
+        await client.ask(ping=pb.Ping())
+        env.service._deferred.tick(deadline)
+        assert (await client.answer(ahead)).failure.reason == pb.BUSY
+        assert (await client.answer(behind)).WhichOneof("kind") == "vote"
+
+
+@pytest.mark.parametrize(("tid", "epoch_id"), [(15, b""), (20, b""), (21, b"second")])
+def test_a_commit_is_never_reported_in_an_epoch_that_began_after_it(tid: int, epoch_id: bytes) -> None:
+    """One batch of entries can hold a commit and the start of the next epoch, which here follows tid 20."""
+    mock_engine = mock.Mock()
+    mock_engine.epochs.history = Epoch(b"first", oid(10), 0), Epoch(b"second", oid(20), 0)
+    assert outcome_event(b"", ApplyResult(1, tid=oid(tid)), mock_engine).committed.epoch == epoch_id
 
 
 @run

@@ -119,3 +119,12 @@ async def test_one_large_response_does_not_overflow_the_queue() -> None:
     assert not session.ended.done()
     session.put(large)
     assert session.ended.done()
+
+
+@run
+async def test_a_larger_response_is_exempt_once_the_previous_one_was_sent() -> None:
+    session = ClientSession(ServiceSettings(queue_bytes=1000))
+    for size in (600, 2000):
+        session.put(pb.Event(ping=pb.Ping()))
+        session.put(pb.Event(record={"data": bytes(size)}))
+        assert len(session.take_batch().events) == 2
