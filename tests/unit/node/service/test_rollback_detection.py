@@ -202,6 +202,18 @@ def test_a_commit_is_never_reported_in_an_epoch_that_began_after_it(tid: int, ep
     assert outcome_event(b"", ApplyResult(1, tid=oid(tid)), mock_engine).committed.epoch == epoch_id
 
 
+@pytest.mark.parametrize("is_recent", [True, False])
+@run
+async def test_finding_a_last_seen_tid_reads_at_most_one_key(is_recent: bool) -> None:
+    async with world() as env:
+        first, _ = await committed(env, 1, 2)
+        detector = RollbackDetector(env.driver, lambda tid: is_recent)  # type: ignore[arg-type]
+        state = env.driver.engine.state
+        with mock.patch.object(state, "store", mock.Mock(wraps=state.store)) as store:
+            assert detector.find_common_tid(SeenState(first)) == first
+        assert store.method_calls == ([] if is_recent else [mock.call.get("transactions", first)])
+
+
 @run
 async def test_a_retry_gets_its_outcome_whatever_the_client_has_seen_since() -> None:
     async with world() as env:
