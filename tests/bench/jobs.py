@@ -214,7 +214,7 @@ def _convert_command(source: Path, destination_section: str, work: Path) -> Comm
 
 
 @contextmanager
-def small_commits(open_storage: Callable[[], Any]) -> Iterator[list[float]]:
+def small_commits(open_storage: Callable[[], Any], pause: float = COMMIT_PAUSE_SECONDS) -> Iterator[list[float]]:
     """Commit to one small object in the background, and yield the list of the commits' durations."""
     with closing(ZODB.DB(open_storage())) as db:
         with db.transaction() as connection:
@@ -224,7 +224,7 @@ def small_commits(open_storage: Callable[[], Any]) -> Iterator[list[float]]:
             with db.transaction() as connection:
                 connection.root()["counter"]["number"] = number
 
-        with Worker(commit, COMMIT_PAUSE_SECONDS) as worker:
+        with Worker(commit, pause) as worker:
             yield worker.seconds
 
 

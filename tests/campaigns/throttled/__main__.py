@@ -8,7 +8,6 @@ only on an idle machine. It requires root, and skips with a reason if the kernel
 from __future__ import annotations
 
 import json
-import os
 import re
 import signal
 import subprocess
@@ -26,12 +25,11 @@ from tests.campaigns.throttled import small_clients
 from tests.campaigns.throttled.cluster import ThrottledCluster
 from tests.campaigns.throttled.jobs import JOBS
 from tests.campaigns.throttled.small_clients import Call
-from tests.campaigns.throttled.volume import find_skip_reason
 from tests.support.polling import wait_for
+from tests.support.throttled_volume import find_skip_reason, restart_with_own_mounts
 
 #: Flushes and compactions follow a job, so its measurement continues for this long.
 SETTLE_SECONDS = 4
-OWN_MOUNTS_VARIABLE = "THROTTLED_HAS_OWN_MOUNTS"
 
 
 def read_calls(cluster: ThrottledCluster, begin: float, end: float) -> list[Call]:
@@ -102,9 +100,7 @@ def main(
     if reason := find_skip_reason():
         typer.echo(f"skipped: {reason}")
         return
-    if not os.environ.get(OWN_MOUNTS_VARIABLE):  # a namespace of another program could keep the volumes mounted
-        os.environ[OWN_MOUNTS_VARIABLE] = "1"
-        os.execvp("unshare", ["unshare", "--mount", *sys.orig_argv])  # noqa: S606
+    restart_with_own_mounts()
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(2))
     signal.signal(signal.SIGALRM, raise_timeout)
     with ExitStack() as stack:

@@ -11,8 +11,8 @@ from pathlib import Path
 
 from raftstorage.ops.local import free_ports
 
-from tests.campaigns.throttled.volume import Volume
 from tests.support.polling import wait_for
+from tests.support.throttled_volume import Volume
 
 VOTERS = 3
 

@@ -7,6 +7,7 @@ import itertools
 import os
 import shutil
 import subprocess
+import sys
 import tempfile
 from contextlib import ExitStack, suppress
 from pathlib import Path
@@ -20,6 +21,7 @@ FIRST_DEVICE_NUMBER = 700
 SIZE_BYTES, IOPS = 40 << 30, 3000
 #: A queue of 16 MB, and no write cache to flush.
 QUEUE_SETTINGS = {"max_sectors_kb": "256", "nr_requests": "64", "write_cache": "write through"}
+OWN_MOUNTS_VARIABLE = "THROTTLED_HAS_OWN_MOUNTS"
 
 
 def find_skip_reason() -> str:
@@ -31,6 +33,13 @@ def find_skip_reason() -> str:
     if not os.access(BLKIO / "blkio.throttle.write_bps_device", os.W_OK):
         return "only the blkio controller of cgroup v1 can throttle a file system's journal and writeback"
     return ""
+
+
+def restart_with_own_mounts() -> None:
+    """Run this program in its own mount namespace, because another program's could keep a volume mounted."""
+    if not os.environ.get(OWN_MOUNTS_VARIABLE):
+        os.environ[OWN_MOUNTS_VARIABLE] = "1"
+        os.execvp("unshare", ["unshare", "--mount", *sys.orig_argv])  # noqa: S606
 
 
 def run(*command: object) -> None:

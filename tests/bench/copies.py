@@ -1,0 +1,243 @@
+"""Imports and restores of an old site, in paired rounds against another release.
+
+    python -m tests.bench.copies DIRECTORY OLD_PYTHON [--objects 240000] [--rounds 3] [--job NAME]... [--check]
+
+The jobs are `import` (with its comparison), `restore-dir`, `restore-cluster`, `try` (a test restore), `export` and
+`writer`. The last is an import beside a client that commits to another database, with 10 ms between two commits.
+DIRECTORY keeps the generated source and its backup for the next run. Requires Linux.
+
+A row has each release's median, and the median and range of old / new in the paired rounds, so more is better.
+"Leader's loop" is the CPU time of the leader's main thread. The command's CPU time includes the node of
+`restore-dir`, but its peak memory does not.
+
+`--rate 25` puts each node on a volume that writes 25 MB/s, which needs root: see `throttled_volume.py`.
+`--check` fails unless all copies of the first round have the same digest. An export must always equal the source.
+"""
+
+from __future__ import annotations
+
+import filecmp
+import json
+import resource
+import shutil
+import signal
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
+from pathlib import Path
+from statistics import median, quantiles
+from typing import Annotated, Any
+
+import typer
+from raftstorage.client import ClientStorage
+from raftstorage.ops.commands.import_export import EXIT_INCOMPLETE
+
+from tests.bench.harness import heading, measure_alternately, row, run
+from tests.bench.jobs import ReleaseCluster, small_commits
+from tests.bench.old_site_source import prepare_site
+from tests.support.throttled_volume import Volume, find_skip_reason, restart_with_own_mounts
+
+JOBS = ("import", "restore-dir", "restore-cluster", "try", "export", "writer")
+OBJECTS_PER_BLOB = 200
+WRITER_PAUSE_SECONDS = 0.01
+SAMPLE_SECONDS = 0.05
+
+Figures = dict[str, float]
+
+
+def read_loop_seconds(pid: int) -> float:
+    """Return the CPU time of a process's main thread."""
+    return int(Path(f"/proc/{pid}/task/{pid}/schedstat").read_text().split()[0]) / 1e9
+
+
+def read_children_seconds() -> float:
+    usage = resource.getrusage(resource.RUSAGE_CHILDREN)
+    return usage.ru_utime + usage.ru_stime
+
+
+def wait_for_peak_megabytes(process: subprocess.Popen[bytes]) -> float:
+    """Wait for a process, and return its peak memory. `ru_maxrss` would include its parent's and children's."""
+    kilobytes = 0
+    while process.returncode is None:
+        _, _, peak = Path(f"/proc/{process.pid}/status").read_text().partition("VmHWM:")  # a zombie has none
+        kilobytes = int(peak.split()[0]) if peak else kilobytes
+        with suppress(subprocess.TimeoutExpired):
+            process.wait(SAMPLE_SECONDS)
+    return kilobytes * 1024 / 1e6
+
+
+def run_tool(python: str, *words: str | Path) -> tuple[Any, Figures]:
+    """Run a `raftstorage` command, and return the JSON that it prints and its cost."""
+    with tempfile.TemporaryFile() as output, tempfile.TemporaryFile() as errors:
+        begun, cpu_before = time.monotonic(), read_children_seconds()
+        command = [python, "-m", "raftstorage.ops.cli", *words, "--json"]
+        with subprocess.Popen(command, stdout=output, stderr=errors) as process:
+            megabytes = wait_for_peak_megabytes(process)
+        figures = {
+            "Elapsed, s": time.monotonic() - begun,
+            "Command's CPU, s": read_children_seconds() - cpu_before,
+            "Command's memory, MB": megabytes,
+        }
+        output.seek(0)
+        errors.seek(0)
+        if process.returncode not in (0, EXIT_INCOMPLETE):  # the site has lost a few blobs
+            raise RuntimeError(f"{words[0]} exited with {process.returncode}: {errors.read()[-2000:].decode()}")
+        return json.load(output), figures
+
+
+class Comparison:
+    """The jobs. Each takes the interpreter of a release, and works in a new directory."""
+
+    def __init__(self, base: Path, objects: int, nodes: int, rate: float, *, checks_digests: bool) -> None:
+        self._base, self._nodes, self._rate = base, nodes, rate
+        self._source = base / f"source-{objects}"
+        self._backup = self._source / "backup"
+        self._totals = prepare_site(self._source, objects, objects // OBJECTS_PER_BLOB)
+        self._checks_digests = checks_digests
+        self._checked: set[tuple[str, str]] = set()
+        self.digests: set[str] = set()
+
+    def prepare_backup(self, python: str) -> None:
+        if not self._backup.exists():
+            with self._create_directory() as work, ReleaseCluster(work / "cluster", python, 1) as cluster:
+                self._import(python, cluster, "--no-verify")
+                run_tool(python, "backup", work / "backup", "--from", cluster.addresses)
+                (work / "backup").rename(self._backup)
+
+    def measure(self, job: str, python: str) -> Figures:
+        method: Callable[[str, Path], Figures] = getattr(self, f"_run_{job.replace('-', '_')}")
+        with self._create_directory() as work:
+            return method(python, work)
+
+    def _run_import(self, python: str, work: Path) -> Figures:
+        with self._start_nodes(python, work) as cluster:
+            figures = self._import(python, cluster)
+            self._check_digest("import", python, cluster.addresses)
+        return figures
+
+    def _run_restore_dir(self, python: str, work: Path) -> Figures:
+        _, figures = run_tool(python, "restore", self._backup, "--dir", work / "restored")
+        self._check_digest("restore-dir", python, f"embedded:{work}/restored")
+        return figures
+
+    def _run_restore_cluster(self, python: str, work: Path) -> Figures:
+        with self._start_nodes(python, work) as cluster:
+            figures = _run_beside_leader(python, cluster, "restore", self._backup, "--to", cluster.addresses)
+            self._check_digest("restore-cluster", python, cluster.addresses)
+        return figures
+
+    def _run_try(self, python: str, work: Path) -> Figures:
+        result, figures = run_tool(python, "backup", "try", self._backup)
+        if result["objects"] != self._totals.objects:
+            raise RuntimeError(f"the test restore does not have {self._totals.objects} objects: {result}")
+        return figures
+
+    def _run_export(self, python: str, work: Path) -> Figures:
+        with self._start_nodes(python, work) as cluster:
+            self._import(python, cluster, "--no-verify")
+            files = work / "Data.fs", "--blob-dir", work / "blobs"
+            figures = _run_beside_leader(python, cluster, "export", *files, "--from", cluster.addresses)
+        if not filecmp.cmp(work / "Data.fs", self._source / "Data.fs", shallow=False):
+            raise RuntimeError(f"the export of {python} differs from the source")
+        return figures
+
+    def _run_writer(self, python: str, work: Path) -> Figures:
+        with self._start_nodes(python, work) as cluster:
+            run_tool(python, "database", "create", "other", "--database", cluster.addresses)
+            open_storage = partial(ClientStorage, cluster.addresses, storage="other")
+            with small_commits(open_storage, WRITER_PAUSE_SECONDS) as seconds:
+                figures = self._import(python, cluster)
+        return figures | {
+            "Median commit, ms": 1000 * median(seconds),
+            "99th percentile, ms": 1000 * quantiles(seconds, n=100, method="inclusive")[-1],
+            "Longest commit, ms": 1000 * max(seconds),
+        }
+
+    def _import(self, python: str, cluster: ReleaseCluster, *options: str) -> Figures:
+        for left in self._source.glob("Data.fs.*"):  # what an earlier import has recorded
+            left.unlink()
+        files = self._source / "Data.fs", "--blob-dir", self._source / "blobs"
+        return _run_beside_leader(python, cluster, "import", *files, "--to", cluster.addresses, *options)
+
+    def _check_digest(self, job: str, python: str, location: str) -> None:
+        if self._checks_digests and (job, python) not in self._checked:
+            self._checked.add((job, python))
+            result, _ = run_tool(python, "verify", location)
+            self.digests.update(node["digest"] for node in result["nodes"])
+            if len(self.digests) != 1 or not all(self.digests):
+                raise RuntimeError(f"the digests differ after the {job} of {python}: {self.digests}")
+
+    @contextmanager
+    def _create_directory(self) -> Iterator[Path]:
+        work = Path(tempfile.mkdtemp(prefix="work-", dir=self._base))
+        try:
+            yield work
+        finally:
+            shutil.rmtree(work)
+
+    @contextmanager
+    def _start_nodes(self, python: str, work: Path) -> Iterator[ReleaseCluster]:
+        with ExitStack() as stack:
+            cluster = ReleaseCluster(work, python, self._nodes)
+            volumes = [Volume(stack, work / f"volume-{i}") for i in range(self._nodes)] if self._rate else []
+            for i, volume in enumerate(volumes):
+                (volume.path / "node").mkdir()
+                cluster.node_directory(i).symlink_to(volume.path / "node")
+            stack.enter_context(cluster).wait_for_followers()
+            for volume in volumes:
+                volume.sync()
+                volume.limit(self._rate)
+                stack.callback(volume.limit, 0)
+            yield cluster
+
+
+def _run_beside_leader(python: str, cluster: ReleaseCluster, *words: str | Path) -> Figures:
+    leader = cluster.pid(cluster.leader(30))
+    before = read_loop_seconds(leader)
+    _, figures = run_tool(python, *words)
+    return figures | {"Leader's loop, s": read_loop_seconds(leader) - before}
+
+
+def print_rows(job: str, old: list[Figures], new: list[Figures]) -> None:
+    for name in new[0]:
+        ratios = [before[name] / after[name] for before, after in zip(old, new, strict=True)]
+        medians = (f"{median(each[name] for each in rounds):.1f}" for rounds in (old, new))
+        row(job, name, *medians, f"{median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})")
+
+
+def main(
+    directory: Path,
+    old_python: Annotated[str, typer.Argument(help="The interpreter of the other release.")],
+    objects: Annotated[int, typer.Option(help="The size of the site.")] = 240_000,
+    rounds: Annotated[int, typer.Option(help="With 0, only the source and its backup are prepared.")] = 3,
+    job: Annotated[list[str] | None, typer.Option(help="A job to run. Default: all.")] = None,
+    nodes: Annotated[int, typer.Option(help="The size of the cluster.")] = 1,
+    rate: Annotated[float, typer.Option(help="The MB/s of each node's volume, or 0 for no limit.")] = 0,
+    check: Annotated[bool, typer.Option(help="Compare the digests of the copies.")] = False,
+) -> None:
+    if unknown := set(job or ()) - set(JOBS):
+        raise typer.BadParameter(f"{', '.join(unknown)}: choose from {', '.join(JOBS)}")
+    if rate:
+        if reason := find_skip_reason():
+            raise typer.BadParameter(f"cannot use --rate: {reason}")
+        restart_with_own_mounts()
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(2))  # stop the nodes, and remove the volumes
+    comparison = Comparison(directory.resolve(), objects, nodes, rate, checks_digests=check)
+    comparison.prepare_backup(old_python)
+    if not rounds:
+        return
+    heading("Job", "Figure", "Old", "New", "Old / new")
+    sides = {"old": old_python, "new": sys.executable}
+    for name in job or JOBS:
+        found = measure_alternately(sides, partial(comparison.measure, name), rounds)
+        print_rows(name, found["old"], found["new"])
+    if check:
+        print("Digest of all copies:", *comparison.digests)
+
+
+if __name__ == "__main__":
+    run(main)
