@@ -171,7 +171,7 @@ REQUESTS: Mapping[str, RequestType[Components]] = {
     ),
     "commit": RequestType(
         lambda node: node.writes.begin, validation.check_commit, not_leader,
-        commits=True, writes=True, payload_fields=("transaction", "blob_data"), allows_direct=True,
+        commits=True, writes=True, payload_fields=("transaction", "blob_data", "run"), allows_direct=True,
         record_metrics=count_commit,
     ),
     "finish": RequestType(

@@ -2,7 +2,8 @@
 
 The oracle is the list of transactions that the run has committed to the source. Whenever a copy stops, it must
 hold a prefix of that list, and repeating the copy must complete it. Each site has one node. Expired uploads are
-real, and the other refusals are mocks.
+real, and the other refusals are mocks. A fault may hit any transaction of a run. A change of leader is a mock too:
+the old leader's log ends inside a run, or the new leader runs an older release, which ignores runs.
 """
 
 from __future__ import annotations
@@ -25,9 +26,12 @@ from raftstorage.client.storage.history.transaction_reader import TransactionRea
 from raftstorage.client.zodb import POSException
 from raftstorage.node.engine.commits.apply import Commits
 from raftstorage.node.engine.types import ApplyResult
+from raftstorage.node.raft.types import NotLeader
 from raftstorage.node.service.session import RESTORE_RETRY_SECONDS
 from raftstorage.node.service.writes.handlers import WriteHandlers
+from raftstorage.node.transactions.coordinator import Coordinator
 from raftstorage.node.transactions.errors import busy
+from raftstorage.node.transactions.pending import PendingTransaction
 from raftstorage.ops.backups.backup_set import BackupSet
 from raftstorage.ops.backups.cluster_restore import restore_database
 from raftstorage.ops.backups.set_job import BackupSetJob
@@ -45,15 +49,17 @@ from tests.simulation.records import wrap
 from tests.simulation.sites import threads
 from tests.simulation.sites.scenario import Outcome, format_totals
 from tests.simulation.world import Trace, Violation, World
+from tests.support.runs import list_commits
 
 DATABASE = "1"
 TRANSACTIONS = 16
 MAX_FAULTS_PER_COPY = 3
 #: Reduced limits for a blob that a commit carries, and for a blob whose upload overlaps with other uploads.
 MAX_CARRIED_BLOB_BYTES, MAX_SMALL_BLOB_BYTES = 10, 40
-#: The chance of a fault for each commit that a copy sends.
+#: The chance of a fault for each transaction that a copy sends.
 FAULT_CHANCE = 0.15
 FAULTS = ("expired uploads", "rejected entries", "retryable entries", "busy leaders")
+RUN_FAULTS = ("deposed leaders", "older leaders")
 
 MUTANTS: dict[str, Callable[[], AbstractContextManager[object]]] = {
     "node_ignores_the_predecessor": lambda: mock.patch.object(Commits, "_check_predecessor"),
@@ -85,6 +91,7 @@ class Copies:
             mock.patch.object(sources, "TransactionReader", _read_without_blobs),
             _intercept(Cluster, "post", self._post),
             _intercept(WriteHandlers, "begin", self._begin),
+            _intercept(Coordinator, "_propose_earlier", self._propose_earlier),
             _intercept(Commits, "apply_commit", self._apply),
         ):
             for copy in (self._import, self._restore, self._follow):
@@ -178,15 +185,21 @@ class Copies:
     # ---- faults --------------------------------------------------------------------------------------
 
     def _post(self, post: Any, cluster: Cluster, address: str, call: Any, *rest: Any) -> Any:
-        """Choose a fault for a commit. The sender may then stall until the leader has forgotten the refusal."""
+        """Choose faults for commits. The sender may then stall until the leader has forgotten the refusal."""
         response = post(cluster, address, call, *rest)
-        if isinstance(call.message, pb.Commit) and self._faults_left and self._rng.random() < FAULT_CHANCE:
-            self._faults_left -= 1
-            self._faults[call.message.transaction_id] = self._rng.choice(FAULTS)
-            if self._rng.random() < 0.4:
-                self._counts["stalls"] += 1
-                threads.sleep(RESTORE_RETRY_SECONDS + 1)
+        for commit in list_commits(call.message) if isinstance(call.message, pb.Commit) else ():
+            if self._faults_left and self._rng.random() < FAULT_CHANCE:
+                self._add_fault(commit.transaction_id, is_inside_run=commit is not call.message)
         return response
+
+    def _add_fault(self, transaction_id: bytes, *, is_inside_run: bool) -> None:
+        self._faults_left -= 1
+        self._faults[transaction_id] = self._rng.choice(FAULTS + RUN_FAULTS if is_inside_run else FAULTS)
+        if is_inside_run:
+            self._counts["faults inside runs"] += 1
+        if self._rng.random() < 0.4:
+            self._counts["stalls"] += 1
+            threads.sleep(RESTORE_RETRY_SECONDS + 1)
 
     def _take_fault(self, transaction_id: bytes, fault: str) -> bool:
         if is_due := self._faults.get(transaction_id) == fault:
@@ -195,13 +208,28 @@ class Copies:
         return is_due
 
     def _begin(self, begin: Any, handlers: WriteHandlers, request: pb.Commit, responder: Any) -> None:
-        if not handlers._has_undecided_fragments and self._take_fault(request.transaction_id, "expired uploads"):
+        commits = list_commits(request) if isinstance(request, pb.Commit) else []
+
+        def take_fault(fault: str) -> bool:
+            return any(self._take_fault(each.transaction_id, fault) for each in commits)
+
+        if not handlers._has_undecided_fragments and take_fault("expired uploads"):
             expiry = pb.Command(expire_uploads=pb.ExpireUploadsCommand(stamp=1 << 62))
             handlers._driver.propose(expiry.SerializeToString())
-        if self._take_fault(request.transaction_id, "busy leaders"):
+        if take_fault("older leaders"):
+            request.ClearField("run")
+        if take_fault("busy leaders"):
             responder.reject(busy("a mock refusal"))
         else:
             begin(handlers, request, responder)
+
+    def _propose_earlier(self, propose: Any, coordinator: Coordinator, txn: PendingTransaction) -> None:
+        for length, each in enumerate(txn.earlier, 1):
+            if self._take_fault(each.transaction_id, "deposed leaders"):
+                txn.earlier = txn.earlier[:length]
+                propose(coordinator, txn)
+                raise NotLeader("a mock change of leader")
+        propose(coordinator, txn)
 
     def _apply(self, apply: Any, commits: Commits, index: int, commit: pb.CommitCommand, *rest: Any) -> Any:
         is_retryable = self._take_fault(commit.transaction_id, "retryable entries")

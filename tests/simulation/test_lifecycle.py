@@ -62,7 +62,7 @@ def test_no_pipelined_copy_skips_a_transaction(run: Run) -> None:
     outcomes = {seed: run(seed, simulator=copies.run_one) for seed in range(5)}
     assert {seed: each.failure for seed, each in outcomes.items() if each.failure} == {}
     counts = sum((each.counts for each in outcomes.values()), Counter[str]())
-    assert set(counts) == {*copies.FAULTS, "stalls", "resumed copies"}
+    assert set(counts) == {*copies.FAULTS, *copies.RUN_FAULTS, "faults inside runs", "stalls", "resumed copies"}
     assert run(0, simulator=copies.run_one) == outcomes[0], "runs must be repeatable"
 
 

@@ -8,6 +8,7 @@ from unittest import mock
 
 from raftstorage.client import ClientStorage
 from raftstorage.client.storage.commit import restore
+from raftstorage.node.raft.types import NotLeader
 from ZODB.BaseStorage import DataRecord, TransactionRecord
 from ZODB.utils import p64
 
@@ -15,11 +16,12 @@ from tests.simulation.records import wrap
 from tests.simulation.sites.programs import Programs
 from tests.simulation.sweep.cluster import Procedure
 from tests.simulation.sweep.model import Transaction, check_blobs, check_transactions, list_blobs
-from tests.simulation.sweep.node import ADMIT, PROPOSE
+from tests.simulation.sweep.node import ADMIT, PROPOSE, SteppedNode
 from tests.support.sweeps import Event
 
 TRANSACTIONS = 8
 PROGRAM = "copy"
+INSIDE_RUN = f"{PROPOSE} a further entry of a run"
 
 
 class SourceTransaction(TransactionRecord):
@@ -51,7 +53,19 @@ class Source:
         return data and io.BytesIO(data)
 
 
+class EntryByEntryNode(SteppedNode):
+    """Has a step before each entry of a run, so that a log can end inside the run."""
+
+    def _propose(self, propose, data):
+        index = super()._propose(propose, data[:1])
+        for entry in data[1:]:
+            self._begin_step(INSIDE_RUN, NotLeader("mock leadership transfer"))
+            propose([entry])
+        return index
+
+
 class Restore(Procedure):
+    node_type = EntryByEntryNode
     events = (Event.FAILURE, Event.RESTART, Event.NEW_LEADER, Event.DISCONNECT)
     window = 4
 
@@ -95,4 +109,4 @@ class PipelinedRestore(Restore):
     window = restore.WINDOW_TRANSACTIONS
 
     def has_step(self, kind):
-        return kind.partition(": ")[2].startswith(ADMIT)
+        return kind.partition(": ")[2].startswith((ADMIT, INSIDE_RUN))

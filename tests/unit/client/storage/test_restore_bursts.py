@@ -14,6 +14,8 @@ from raftstorage.proto import storage_pb2 as pb
 from ZODB.blob import Blob
 from ZODB.FileStorage import FileStorage
 
+from tests.support.runs import list_commits
+
 pytestmark = pytest.mark.integration
 
 WINDOW = 8
@@ -61,7 +63,7 @@ def test_the_first_transactions_are_sent_before_a_large_upload(copy_blobs, monke
 
     def record_commit(cluster, address, call, *rest):
         if isinstance(call.message, pb.Commit):
-            sent.add(call.message.transaction_id)
+            sent.update(each.transaction_id for each in list_commits(call.message))
         return post(cluster, address, call, *rest)
 
     monkeypatch.setattr(Cluster, "post", record_commit)

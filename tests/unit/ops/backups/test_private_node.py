@@ -28,6 +28,7 @@ from raftstorage.proto import BLOB_CHUNK_BYTES
 from tests.support.in_process import SECONDS, start_nodes
 from tests.support.ledger import run
 from tests.support.polling import wait_for
+from tests.support.runs import list_commits
 
 pytestmark = [pytest.mark.integration, pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")]
 
@@ -276,7 +277,7 @@ def test_only_a_private_node_gets_the_larger_window(backup, tmp_path, monkeypatc
 
     def record_post(cluster, address, call, *arguments):
         if call.kind == "commit":
-            in_flight.append(call)
+            in_flight.extend(list_commits(call.message))
             counts.append(len(in_flight))
         return post(cluster, address, call, *arguments)
 
