@@ -16,7 +16,7 @@ SEARCH_METHODS = {"find", "index", "split", "partition"}
 EXCEPTIONS = {
     "class_prefix": "read-ahead sends the node a prefix of bytes, as a hint",
     "dump": "the bucket merge looks for sets in a pickle of its own; a false match only costs time",
-    "mark_referenced_databases": "looks for database names; a false match only keeps garbage",
+    "mark_referenced_databases": "looks for database names; a match only makes it parse the references",
 }
 
 
