@@ -77,13 +77,21 @@ class Inspector:
         return list(filter(None, [self.access.problem(), *problems]))
 
     async def check_snapshot(
-        self, directory: Path, index: int, is_obsolete: Callable[[], bool], *, is_thorough: bool = False
+        self,
+        directory: Path,
+        index: int,
+        is_obsolete: Callable[[], bool],
+        *,
+        is_urgent: Callable[[], bool] = lambda: False,
+        is_thorough: bool = False,
     ) -> EngineError | None:
         """Return what is corrupt in a closed snapshot, or None if it is intact.
 
-        A check without a result is repeated until `is_obsolete()`. Then this raises SnapshotError.
+        A check without a result is repeated until `is_obsolete()` or `is_urgent()`. Then this raises
+        SnapshotError. An urgent check is still repeated once, because that is faster than another transfer.
         """
         pause_seconds = 1
+        has_repeated = False
         try:
             while True:
                 try:
@@ -94,10 +102,11 @@ class Inspector:
                     log.warning("cannot check a snapshot: %s", error)
                     self._snapshot_failures[directory] = str(error)
                 for _ in range(pause_seconds):
-                    if is_obsolete():
+                    if is_obsolete() or (has_repeated and is_urgent()):
                         raise SnapshotError(f"cannot check the snapshot: {self._snapshot_failures[directory]}")
                     await asyncio.sleep(1)
                 pause_seconds = min(2 * pause_seconds, MAX_CHECK_PAUSE_SECONDS)
+                has_repeated = True
         finally:
             self._snapshot_failures.pop(directory, None)
 

@@ -57,6 +57,14 @@ def test_a_receiver_repeats_a_killed_check_but_not_the_transfer(node):
     assert not (node.marker.is_set or node.installer.discard.called or node.inspector.list_problems())
 
 
+def test_a_voter_that_commits_need_repeats_a_killed_check_once_before_another_transfer(node):
+    node.installer.is_snapshot_needed = True
+    node.statuses[2].needed_voters = {1}
+    node.checker.side_effect = [CheckFailed("killed"), INTACT]
+    assert choose(node) == FETCHED and node.installer.fetch.call_count == 1
+    assert not (node.marker.is_set or node.installer.discard.called)
+
+
 @pytest.mark.parametrize("has_kept_database", [False, True])
 def test_a_voter_that_commits_need_takes_an_unchecked_snapshot_as_the_last_resort(
     node, monkeypatch, has_kept_database
@@ -72,9 +80,11 @@ def test_a_voter_that_commits_need_takes_an_unchecked_snapshot_as_the_last_resor
     monkeypatch.setattr(snapshot_guard, "move_durably", keep := Mock())
     monkeypatch.setattr(node.disk, "is_directory", lambda path: has_kept_database)
     node.installer.is_snapshot_needed, node.statuses[2].needed_voters = True, {1}
+    node.checker.side_effect = CheckFailed("killed")
     guard, offer = make_guard(node), SimpleNamespace(from_node=2, index=9)
     assert asyncio.run(search()) == FETCHED
-    assert node.marker.is_set and node.now == 0 and keep.called is not has_kept_database
+    assert node.marker.is_set and keep.called is not has_kept_database
+    assert node.now == node.installer.fetch.call_count  # one pause of a second for each transfer
 
 
 def test_a_receiver_that_has_caught_up_discards_the_unchecked_snapshot(node):
