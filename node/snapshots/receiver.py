@@ -303,7 +303,8 @@ class SnapshotFetcher:
             raise SnapshotTooLarge(
                 f"not enough disk space for the snapshot: it needs {total} bytes, but only "
                 f"{max(0, available)} are available in {self._directory}. This size is remembered for an hour. "
-                "If the database has shrunk, restart this node to ask again"
+                "If the database has shrunk, wait five minutes until the sender's snapshot has expired, and then "
+                "restart this node to ask again"
             )
 
     def _report_progress(self, incoming: StagingArea, manifest: pb.SnapshotManifest) -> None:

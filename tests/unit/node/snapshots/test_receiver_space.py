@@ -5,6 +5,7 @@ import random
 from dataclasses import replace
 
 import pytest
+from raftstorage.node.snapshots.sender import ServeOptions
 from raftstorage.node.snapshots.types import SnapshotTooLarge
 
 from tests.unit.node.snapshots.sources import OPTIONS, TOTAL, Source, check_fetched, fetcher, new_disk
@@ -42,3 +43,12 @@ def test_after_a_shortage_that_followed_the_transfer_the_volume_must_grow():
     disk, source = new_disk(random.Random(0)), Source()
     disk.free, receiver = 5 * TOTAL, fetcher(disk, options=replace(OPTIONS, reserve_bytes=100))
     asyncio.run(work())
+
+
+def test_the_advised_wait_outlasts_the_snapshot_that_the_sender_keeps():
+    disk = new_disk(random.Random(0))
+    disk.free = TOTAL - 1
+    with pytest.raises(SnapshotTooLarge, match=r"wait five minutes .* and then restart this node"):
+        asyncio.run(fetcher(disk).fetch(Source()))
+    defaults = ServeOptions()
+    assert max(defaults.max_age_seconds, defaults.linger_seconds) <= 5 * 60
