@@ -51,7 +51,8 @@ if [ "$edited" != "$(cat etc/zope.conf)" ]; then
     printf '%s\n' "$edited" >etc/zope.conf
 fi
 
-grep -qF "$filter" etc/zope.ini || sed -i.orig "s/^\( *\)zope\$/\1$filter\\
+cr=$(printf '\r')  # a line may end with CRLF
+grep -qF "$filter" etc/zope.ini || sed -i.orig "s/^\( *\)zope\($cr*\)\$/\1$filter\2\\
 &/" etc/zope.ini
 grep -qF "$filter" etc/zope.ini || {
     echo "cannot add '$filter' to $PWD/etc/zope.ini, which has an unknown layout: add it by hand" >&2

@@ -123,6 +123,14 @@ def test_the_script_replaces_the_main_storage_and_adds_the_filter_once(tmp_path:
     assert ini["pipeline:main"]["pipeline"].split() == ["translogger", FILTER, "zope"]
 
 
+def test_the_script_accepts_and_keeps_crlf_in_zope_ini(tmp_path: Path) -> None:
+    generate(tmp_path, FILESTORAGE)
+    ini = tmp_path / "etc/zope.ini"
+    ini.write_text(ini.read_text(), newline="\r\n")
+    assert [run_script(tmp_path).returncode for _ in range(2)] == [0, 0]
+    assert ini.read_bytes().endswith(f"    translogger\r\n    {FILTER}\r\n    zope\r\n".encode())
+
+
 @pytest.mark.parametrize("layout", [{"name": "site"}, {"application": "plone"}], ids=["zope.conf", "zope.ini"])
 def test_the_script_fails_on_an_unknown_layout(tmp_path: Path, layout: dict[str, str]) -> None:
     generate(tmp_path, FILESTORAGE, **layout)
