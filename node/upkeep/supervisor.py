@@ -23,7 +23,13 @@ from raftstorage.node.replica.driver import Driver, LeadershipLost
 from raftstorage.node.rpc.admin_client import connect_admin
 from raftstorage.node.service.storage import StorageService
 from raftstorage.node.upkeep.directories import DirectoryMonitor
-from raftstorage.node.upkeep.facts import find_separate_jobs, is_read_only_site, list_uncollected, list_unpacked
+from raftstorage.node.upkeep.facts import (
+    find_separate_jobs,
+    is_read_only_site,
+    list_marked,
+    list_uncollected,
+    list_unpacked,
+)
 from raftstorage.node.upkeep.options import Settings, UpkeepOptions, describe_overlap
 from raftstorage.node.upkeep.runner import JobRunner
 from raftstorage.node.upkeep.schedule import JOBS, Observation, Schedule, list_unscheduled, restart_delay
@@ -126,6 +132,7 @@ class Supervisor:
             state=self._read_latest_state(),
             unpacked=list_unpacked(self._driver.databases, self._clock.now()),
             uncollected=list_uncollected(self._driver.databases, self._options.settings),
+            marked=list_marked(self._driver.databases, self._options.settings),
             unwritable=self._directories.list_obstacles(),
         )
 
