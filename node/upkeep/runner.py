@@ -13,6 +13,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from raftstorage.node.datadir.foreign_files import TEST_RESTORE_PREFIX
+from raftstorage.node.upkeep.job_directory import JobDirectory, remove_abandoned_directories
 from raftstorage.node.upkeep.options import UpkeepOptions
 from raftstorage.node.upkeep.process import JobProcess
 from raftstorage.proto.settings.upkeep import BACKUP, BACKUP_TRY, FOLLOW, OFFLOAD, TRUSTED_TIME_VARIABLE
@@ -32,6 +33,10 @@ SILENCE_SECONDS, MAX_DOUBLINGS = 600.0, 6
 RESERVE_FACTOR = 3
 #: How long a stopping node waits for killed jobs. A process that is blocked on a network mount may never exit.
 EXIT_TIMEOUT_SECONDS, EXIT_POLL_SECONDS = 2.0, 0.01
+#: The way out if the node's disk has no space for a test restore.
+SPACE_ADVICE = (
+    "Enlarge the disk, or run the test elsewhere (docs/operations/sizing.md, Test restores on another machine)"
+)
 
 
 class JobRunner:
@@ -41,7 +46,8 @@ class JobRunner:
         options: The jobs' options.
         address: The host:port at which jobs reach the node.
         tls: The node's TLS directory, whose certificate the jobs use.
-        scratch: The directory for test restores, on the node's disk. The system's TMPDIR may be in memory.
+        scratch: The directory for test restores, on the node's disk. The other jobs use the node's TMPDIR,
+            because a backup must still run while that disk is full.
         reserve_bytes: Returns the node's disk reserve.
         restore_bytes: Returns the disk space that a test restore needs.
     """
@@ -60,7 +66,8 @@ class JobRunner:
         self._address = address
         self._tls = tls
         self._scratch = scratch.absolute()
-        self._job_tmpdir = self._scratch / f"{TEST_RESTORE_PREFIX}job"
+        self._restore_tmpdir = self._scratch / f"{TEST_RESTORE_PREFIX}job"
+        self._directories: dict[str, JobDirectory] = {}
         self._reserve_bytes = reserve_bytes
         self._restore_bytes = restore_bytes
         self._hangs: Counter[str] = Counter()
@@ -75,10 +82,20 @@ class JobRunner:
         try:
             if name == BACKUP_TRY:
                 if (missing := self._restore_bytes() - self._measure_spare_bytes()) > 0:
-                    return f"skipped to protect the disk reserve: the node needs {format_size(missing)} more space"
-                self._job_tmpdir.mkdir(mode=0o700, parents=True, exist_ok=True)
+                    return (
+                        f"skipped to protect the disk reserve: the node needs {format_size(missing)} more space. "
+                        f"{SPACE_ADVICE}"
+                    )
+                self._restore_tmpdir.mkdir(mode=0o700, parents=True, exist_ok=True)
+                environment["TMPDIR"] = str(self._restore_tmpdir)
+            else:
+                with suppress(OSError):  # most runs need no temporary file, and the others report the problem
+                    self._directories[name] = JobDirectory()
+                    environment["TMPDIR"] = str(self._directories[name].path)
             self.processes[name] = JobProcess(name, command, environment, on_report, level)
         except OSError as error:
+            if directory := self._directories.pop(name, None):
+                directory.remove()
             return f"it could not be started: {error}"
         log.info("started a job", extra={"job": name, "pid": self.processes[name].pid})
         return ""
@@ -88,11 +105,7 @@ class JobRunner:
         if name != FOLLOW:  # these variables may be meant for the other site
             environment.pop(TLS_VARIABLE, None)
             environment.pop(TOKEN_VARIABLE, None)
-        paths = {
-            TLS_VARIABLE: self._tls,
-            BACKUP_KEY_VARIABLE: self.options.key_file,
-            "TMPDIR": self._job_tmpdir if name == BACKUP_TRY else None,
-        }
+        paths = {TLS_VARIABLE: self._tls, BACKUP_KEY_VARIABLE: self.options.key_file}
         return environment | {variable: str(path) for variable, path in paths.items() if path is not None}
 
     def _measure_spare_bytes(self) -> int:
@@ -106,17 +119,24 @@ class JobRunner:
                 silence = SILENCE_SECONDS * 2 ** min(self._hangs[name], MAX_DOUBLINGS)
                 process.enforce_limits(self.options.memory_bytes, silence)
                 if name == BACKUP_TRY and self._measure_spare_bytes() < 0:
-                    process.kill("stopped to protect the disk reserve: the node needs more space")
+                    process.kill(f"stopped to protect the disk reserve: the node needs more space. {SPACE_ADVICE}")
                 continue
             del self.processes[name]
             self._hangs[name] += process.is_hung
             if not process.is_cancelled:
                 ended[name] = error
             if name == BACKUP_TRY:
-                await self.remove_scratch()
+                await self._remove_scratch()
+            elif directory := self._directories.pop(name, None):
+                await asyncio.to_thread(directory.remove)
         return ended
 
-    async def remove_scratch(self) -> None:
+    async def remove_leftovers(self) -> None:
+        """Delete the temporary files of the jobs that were killed together with the node."""
+        await self._remove_scratch()
+        await asyncio.to_thread(remove_abandoned_directories)
+
+    async def _remove_scratch(self) -> None:
         """Delete what a killed test restore has left."""
         with suppress(OSError):  # the directory is missing, or has other files
             for each in list(self._scratch.glob(f"{TEST_RESTORE_PREFIX}*")):

@@ -1,10 +1,13 @@
 """The limits on job processes. Small Python programs stand in as mock jobs."""
 
 import asyncio
+import subprocess
 import sys
+import tempfile
 
 import pytest
 from raftstorage.node.upkeep import runner as module
+from raftstorage.node.upkeep.job_directory import JobDirectory
 from raftstorage.node.upkeep.options import UpkeepOptions
 from raftstorage.node.upkeep.runner import JobRunner
 
@@ -85,3 +88,44 @@ def test_a_test_restore_never_takes_the_disk_reserve(run, tmp_path):
     program = "open(os.environ['TMPDIR'] + '/data', 'w'); signal.pause()"
     assert "stopped to protect" in run(program, "backup-try", reserve=lambda: any(scratch.glob("*/data")) << 60)
     assert not scratch.exists()
+
+
+def test_a_skipped_test_restore_links_to_the_way_out(run):
+    assert "(docs/operations/sizing.md, Test restores on another machine)" in run("", "backup-try", size=1 << 60)
+
+
+@pytest.fixture
+def temporary(tmp_path, monkeypatch):
+    """The node's temporary directory."""
+    (path := tmp_path / "temporary").mkdir()
+    monkeypatch.setenv("TMPDIR", str(path))
+    monkeypatch.setattr(tempfile, "tempdir", str(path))
+    return path
+
+
+@pytest.mark.parametrize("job", ["backup", "offload", "prune", "follow"])
+def test_a_killed_job_leaves_no_temporary_file(run, temporary, job):
+    program = "import tempfile; report_error(tempfile.mkstemp()[1]); signal.raise_signal(9)"
+    files = []
+    assert run(program, job, on_report=lambda kind, text: files.append(text)) == "it was killed by signal 9"
+    assert files[0].startswith(f"{temporary}/") and not any(temporary.iterdir())
+
+
+def test_a_job_runs_without_a_usable_temporary_directory(run, temporary):
+    temporary.rmdir()
+    assert run("") == ""
+
+
+def test_a_starting_node_deletes_only_the_files_of_killed_nodes(tmp_path, temporary):
+    killed_node = (
+        "import os; from raftstorage.node.upkeep.job_directory import JobDirectory; "
+        "(JobDirectory().path / 'blob').touch(); os._exit(0)"
+    )
+    subprocess.run([sys.executable, "-c", killed_node], check=True)
+    running = JobDirectory()
+    (other := temporary / "other").mkdir()
+    (other / "file").touch()
+    (link := temporary / "raftstorage-job-link").symlink_to(other)
+    asyncio.run(JobRunner(UpkeepOptions(), "", None, tmp_path / "scratch", int, int).remove_leftovers())
+    assert set(temporary.iterdir()) == {running.path, other, link} and any(other.iterdir())
+    running.remove()

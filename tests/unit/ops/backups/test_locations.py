@@ -31,6 +31,7 @@ from typer.testing import CliRunner
         ("user@host:/backups", "use a directory, or s3://BUCKET/FOLDER"),
         ("12:00/x", "there is no backup"),
         ("s3://bucket/x", "s3://bucket/x: no credentials found: set AWS_ACCESS_KEY_ID"),
+        ("s3://bucket/x", "env-no-export` prints. In a file such as store.env, write NAME=value without `export`"),
         ("nothing", "there is no backup"),
     ],
 )

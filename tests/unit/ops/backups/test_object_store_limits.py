@@ -17,6 +17,7 @@ import obstore
 import pytest
 from raftstorage.client.backup.locations import open_store
 from raftstorage.client.backup.stores import Archived, BackupError, Exists, Refused, Unavailable
+from raftstorage.client.cluster.calls.blobs import TemporarySink
 from raftstorage.ops.cli import app
 from raftstorage.proto.stores import bucket as object_store
 from raftstorage.proto.stores.interface import StoreError
@@ -72,6 +73,16 @@ def test_temporary_files_of_killed_runs_are_deleted(bucket, tmp_path, monkeypatc
     os.utime(recent, (0, 0))
     store.remove_partial_files()
     assert list(tmp_path.iterdir()) == [foreign]
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="needs /dev/full")
+def test_a_full_temporary_directory_is_named(bucket, tmp_path, monkeypatch):
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
+    full, message = Path("/dev/full"), f"temporary directory {tmp_path}. Free some space"
+    with pytest.raises(OSError, match=message), open_store(bucket).open_temporary_file(full) as file:
+        file.write(b"a blob for the backup")
+    with full.open("wb") as file, pytest.raises(OSError, match=message):
+        TemporarySink(file.fileno()).write(b"a blob for the blob store or a secondary site")
 
 
 @pytest.mark.parametrize("limit", [3, 100])

@@ -2,6 +2,8 @@
 
 import errno
 import os
+import subprocess
+import sys
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -89,3 +91,23 @@ def test_only_old_partial_files_and_old_empty_epochs_are_removed(tmp_path):
             os.utime(tmp_path / name, (0, 0))
     open_blob_store(str(tmp_path)).remove_partial_files()
     assert [name for name in (*removed, *old, *recent) if (tmp_path / name).exists()] == [*old, *recent]
+
+
+@pytest.mark.integration
+@pytest.mark.skipif(sys.platform != "linux", reason="needs /proc")
+def test_a_run_deletes_the_temporary_files_of_killed_runs_after_a_sync(tmp_path, monkeypatch):
+    killed_run = (
+        "import sys; from raftstorage.client.backup.locations import open_store; "
+        "print(open_store(sys.argv[1]).create_temporary_file(), end='')"
+    )
+    running = open_store(str(tmp_path)).create_temporary_file()
+    abandoned = Path(subprocess.check_output([sys.executable, "-c", killed_run, tmp_path], text=True))
+    # The same pid has not exited on another machine.
+    (remote := tmp_path / f".new.{'0' * 16}-{abandoned.name.partition('-')[2]}").touch()
+    existed_at_sync = []
+    monkeypatch.setattr(os, "sync", lambda: existed_at_sync.append(abandoned.exists()))
+    new = open_store(str(tmp_path)).create_temporary_file()
+    assert set(tmp_path.iterdir()) == {running, remote, new} and existed_at_sync == [True]
+    os.utime(remote, (0, 0))
+    open_store(str(tmp_path)).remove_partial_files()
+    assert set(tmp_path.iterdir()) == {running, new}
