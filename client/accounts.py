@@ -12,6 +12,8 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 
+from raftstorage.proto.util.presence import is_directory
+
 log = logging.getLogger(__name__)
 
 _reported_directories: set[Path] = set()
@@ -37,13 +39,13 @@ def skip_failed_cleanup(directory: Path) -> Iterator[None]:
 
 def make_directory(path: Path) -> None:
     """Create a directory and its parents unless they exist. See `inherit_owner`."""
-    if path.is_dir():
+    if is_directory(path):
         return
     make_directory(path.parent)
     try:
         path.mkdir()
     except OSError:
-        if path.is_dir():  # another process was faster
+        if is_directory(path):  # another process was faster
             return
         raise
     if os.geteuid() == 0:

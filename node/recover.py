@@ -19,6 +19,7 @@ from raftstorage.node.datadir.force_new_cluster import StoppedNode, open_for_rec
 from raftstorage.node.diagnostics.problems import CORRUPTION_PAGE
 from raftstorage.node.engine.types import Z64
 from raftstorage.node.options import OptionError
+from raftstorage.proto.util.presence import is_directory
 from raftstorage.proto.util.text import format_count, quote_argument
 
 
@@ -80,7 +81,7 @@ def _as_json(stopped: StoppedNode) -> dict[str, object]:
 @contextmanager
 def _preserve_ownership(directory: Path) -> Iterator[None]:
     """When running as root, chown new files to the directory's owner, who is the user that runs the node."""
-    if os.geteuid() != 0 or not directory.is_dir() or (owner := directory.stat()).st_uid == 0:
+    if os.geteuid() != 0 or not is_directory(directory) or (owner := directory.stat()).st_uid == 0:
         yield
         return
     before = {path for path in directory.rglob("*") if path.lstat().st_uid == 0}

@@ -36,6 +36,7 @@ from raftstorage.proto.settings.node_settings import variable_name
 from raftstorage.proto.transport.channels import CommandAccess
 from raftstorage.proto.transport.tls import client_access
 from raftstorage.proto.util.files import make_directory_durably, open_durably
+from raftstorage.proto.util.presence import exists
 from raftstorage.proto.util.text import format_count, quote_argument
 
 if TYPE_CHECKING:
@@ -385,7 +386,7 @@ class LocalCluster:
         member.
         """
         # Repeat, because a running node may create a file while its directory is being removed.
-        while self.node_directory(i).exists():
+        while exists(self.node_directory(i)):
             shutil.rmtree(self.node_directory(i), ignore_errors=True)
         self._members[i] = replace(self._members[i], node_id=0, founder=False)
         self._save()
@@ -501,7 +502,7 @@ class LocalCluster:
 
     def _load_or_create(self, nodes: int, base_port: int | None) -> tuple[str, list[LocalMember]]:
         path = self.directory / "cluster.json"
-        if path.exists():
+        if exists(path):
             try:
                 state = json.loads(path.read_text())
                 members = [LocalMember(**member) for member in state["members"]]
@@ -518,7 +519,7 @@ class LocalCluster:
                     f"{self.directory} contains a cluster that starts at port {members[0].port}, not {base_port}"
                 )
             return cluster_id, members
-        if (self.directory / "node.json").exists():
+        if exists(self.directory / "node.json"):
             raise ClusterError(
                 f"cannot create a cluster in {self.directory}: it is a node's data directory. To run "
                 f"that node, use `raftstorage serve --dir {quote_argument(self.directory)}`"

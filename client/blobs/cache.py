@@ -23,6 +23,7 @@ from raftstorage.client.accounts import inherit_owner, make_directory, move_file
 from raftstorage.client.cluster.calls.blobs import is_intact
 from raftstorage.client.errors import BlobDirectoryFull, ClientDisconnected, WrongCluster
 from raftstorage.proto.util.files import sync
+from raftstorage.proto.util.presence import exists
 
 from ..zodb import blob as files
 from .eviction import CacheEvictor
@@ -306,7 +307,7 @@ class BlobDirectory:
                 move_file(temporary, path)
                 break
             except FileNotFoundError:  # a cleaner removed the parent directory because it was old and empty
-                if not attempts_left or not temporary.exists():
+                if not attempts_left or not exists(temporary):
                     raise
         self._record_intact(path, status)
 
@@ -420,7 +421,7 @@ def _check_cluster_marker(
     """
     recorded = _read_or_create_marker(base / CLUSTER_MARKER, cluster_id, staging, syncs)
     marker = base / TIMELINE_MARKER
-    if recorded != cluster_id and not (marker.exists() and marker.read_text().strip() in timelines):
+    if recorded != cluster_id and not (exists(marker) and marker.read_text().strip() in timelines):
         raise WrongCluster(
             f"the blob directory {base} holds blobs of another database (id {recorded}, not {cluster_id}). A "
             "restored or re-created database has a new id: configure a new directory, and keep the old directory"
@@ -457,7 +458,7 @@ def _read_or_create_marker(path: Path, text: str, staging: StagingDirectory, syn
             finally:
                 os.close(descriptor)
             return text
-        if path.is_symlink() and not path.exists():
+        if path.is_symlink() and not exists(path):
             message = "the blob directory's marker is a dangling symbolic link. Restore its target, or delete it"
             raise FileExistsError(errno.EEXIST, message, str(path))
 

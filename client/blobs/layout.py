@@ -6,6 +6,8 @@ import os
 import re
 from pathlib import Path, PurePath
 
+from raftstorage.proto.util.presence import exists, is_directory
+
 from ..zodb import blob
 
 #: The name of the cache layout, as written to the layout marker file.
@@ -45,11 +47,11 @@ def detect_layout(directory: Path) -> str | None:
     marker file, and ZODB would then assume LAWN and find no blobs.
     """
     marker = directory / blob.LAYOUT_MARKER
-    name = marker.read_text().strip() if marker.exists() else ""
+    name = marker.read_text().strip() if exists(marker) else ""
     if name:
         return name
     for found in directory.glob("0x*"):
-        if found.is_dir():
+        if is_directory(found):
             with os.scandir(found) as entries:
                 for entry in entries:
                     return BUSHY if entry.is_dir() else LAWN

@@ -20,6 +20,7 @@ from typing import NamedTuple
 
 from raftstorage.client.accounts import make_directory, skip_failed_cleanup
 from raftstorage.client.locks import FileLock
+from raftstorage.proto.util.presence import is_directory
 
 LOCK_SUFFIX = ".lock"
 #: A file that has not changed for this long is considered abandoned. Age is used where locks cannot show whether
@@ -119,13 +120,13 @@ def _remove_stale_directories(root: Path) -> None:
         directory = root / entry.name.removesuffix(LOCK_SUFFIX)
         path = root / (directory.name + LOCK_SUFFIX)
         with skip_failed_cleanup(root):
-            if directory.is_dir() and not _is_owner_dead(path) and not _is_unchanged_since(directory, cutoff):
+            if is_directory(directory) and not _is_owner_dead(path) and not _is_unchanged_since(directory, cutoff):
                 continue
             lock = FileLock.try_acquire(path)
             if lock is None:
                 continue
             try:
-                if directory.is_dir():
+                if is_directory(directory):
                     _remove_tree(directory)
             finally:
                 lock.release()

@@ -24,6 +24,7 @@ import google_crc32c
 from raftstorage.client.accounts import inherit_owner, make_directory
 from raftstorage.client.locks import FileLock
 from raftstorage.proto.util.files import open_or_create
+from raftstorage.proto.util.presence import exists
 
 from .memory import RecordCache, Revision
 
@@ -144,7 +145,7 @@ class CacheFile:
 
         Returns None, leaving `cache` unchanged, if the file is missing or unusable.
         """
-        if not self._path.exists():
+        if not exists(self._path):
             return None
         try:
             with closing(self._connect()) as database:

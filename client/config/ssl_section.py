@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import Any
 
 from raftstorage.proto.transport.tls import CA_FILE, TlsFiles
+from raftstorage.proto.util.presence import is_directory
 
 
 def parse_ssl_section(section: Any) -> TlsFiles:
@@ -24,7 +25,7 @@ def parse_ssl_section(section: Any) -> TlsFiles:
     return TlsFiles(
         certificate,
         Path(section.key) if section.key else certificate,
-        ca_path / CA_FILE if ca_path.is_dir() else ca_path,
+        ca_path / CA_FILE if is_directory(ca_path) else ca_path,
         server_name=section.server_hostname or "",
         password=_import_function(section.password_function) if section.password_function else None,
     )

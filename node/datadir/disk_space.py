@@ -30,6 +30,7 @@ from raftstorage.node.diagnostics.problems import format_problem
 from raftstorage.node.engine.types import is_disk_full
 from raftstorage.node.raft.quorum import is_vote_lost
 from raftstorage.node.wal.files import SYSTEM
+from raftstorage.proto.util.presence import exists
 
 log = logging.getLogger(__name__)
 
@@ -326,7 +327,7 @@ def ensure_ballast(directory: Path, space: DiskUsage, log_bytes: int, min_bytes:
     reserve = default_reserve(space.total)
     size = min(max(min_bytes, log_bytes), MAX_BALLAST_BYTES, reserve // 4)
     path = directory / BALLAST_FILE
-    current_size = path.stat().st_size if path.exists() else 0
+    current_size = path.stat().st_size if exists(path) else 0
     if size <= current_size or space.free - size < 2 * reserve:
         return
     try:
@@ -339,7 +340,7 @@ def ensure_ballast(directory: Path, space: DiskUsage, log_bytes: int, min_bytes:
 def release_ballast(directory: Path) -> None:
     """Delete the ballast file at startup if the free space is smaller than the file. May raise OSError."""
     path = directory / BALLAST_FILE
-    if path.exists() and disk_usage(directory).free < (size := path.stat().st_size):
+    if exists(path) and disk_usage(directory).free < (size := path.stat().st_size):
         path.unlink()
         log.warning("the disk is full: released %d bytes of ballast so that the node can start; pack now", size)
 

@@ -34,6 +34,7 @@ from raftstorage.node.versions import VERSIONS
 from raftstorage.node.wal import Wal
 from raftstorage.proto import OID_SKIP_LEVEL
 from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.util.presence import exists
 
 #: The most segments that a recovery can add: to open the log, to reset it, for the entry, and to close it.
 MAX_NEW_SEGMENTS = 4
@@ -131,7 +132,7 @@ def open_for_recovery(path: Path, *, accepts_loss: bool = False) -> Iterator[Rec
 
     Raises DirectoryError if the directory has no database or is in use, and any error of `open_durable_state`.
     """
-    if not path.exists():
+    if not exists(path):
         raise DirectoryError(f"there is no database in {path}")
     directory = NodeDirectory.open(path)
     try:

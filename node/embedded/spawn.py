@@ -13,6 +13,7 @@ from typing import IO
 from raftstorage.node.datadir.identity import DirectoryError, acquire_lock
 from raftstorage.node.embedded.named_databases import refuse_database_name
 from raftstorage.node.service.settings import ServiceSettings
+from raftstorage.proto.util.presence import exists
 from raftstorage.proto.util.threads import get_unpatched
 
 #: The daemon prints this line when it has finished its imports and is about to wait for the directory lock.
@@ -134,4 +135,4 @@ def _python_executable() -> str:
         return sys.executable
     name = f"python{sys.version_info.major}.{sys.version_info.minor}"
     candidates = (Path(prefix, "bin", name) for prefix in (sys.prefix, sys.base_prefix))
-    return next((str(place) for place in candidates if place.exists()), "python3")
+    return next((str(place) for place in candidates if exists(place)), "python3")

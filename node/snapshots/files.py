@@ -22,6 +22,7 @@ import google_crc32c
 from raftstorage.node.snapshots.rate_limit import RateLimiter
 from raftstorage.node.wal.files import Files, SystemFiles
 from raftstorage.proto.util.futures import wait_shielded
+from raftstorage.proto.util.presence import is_directory
 
 T = TypeVar("T")
 
@@ -66,7 +67,7 @@ class SystemSnapshotFiles(SystemFiles):
     """The `SnapshotFiles` implementation that uses the real file system."""
 
     def is_directory(self, path: Path) -> bool:
-        return path.is_dir() and not path.is_symlink()
+        return is_directory(path) and not path.is_symlink()
 
     def info(self, path: Path) -> FileInfo:
         found = path.lstat()

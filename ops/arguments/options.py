@@ -10,6 +10,7 @@ import typer
 from raftstorage.ops.arguments.database import database_option, database_uri_option
 from raftstorage.ops.output.terminal import PER_NODE
 from raftstorage.proto.tids import format_tid_time, is_relative_time, parse_point_in_time
+from raftstorage.proto.util.presence import exists, is_directory
 from raftstorage.proto.util.text import parse_duration
 
 
@@ -63,9 +64,9 @@ def report_file_option(help_text: str, *suffixes: str, hidden: bool = False) -> 
         if path is None:
             return None
         folder = path.absolute().parent
-        if not folder.is_dir():
+        if not is_directory(folder):
             raise typer.BadParameter(f"no such directory: {folder}")
-        if not os.access(path if path.exists() else folder, os.W_OK):
+        if not os.access(path if exists(path) else folder, os.W_OK):
             raise typer.BadParameter(f"{path} is not writable")
         if suffixes and path.suffix.lower() not in suffixes:
             raise typer.BadParameter(f"{path.name} does not end with {' or '.join(suffixes)}")

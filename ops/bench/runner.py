@@ -29,6 +29,7 @@ from raftstorage.ops.output.errors import CommandError, require_node
 from raftstorage.ops.output.progress import track_items
 from raftstorage.proto import SOFTWARE_VERSION
 from raftstorage.proto.util.files import open_durably, sync
+from raftstorage.proto.util.presence import exists
 from raftstorage.proto.util.text import format_count
 from rich.console import Console
 from rich.table import Table
@@ -221,7 +222,7 @@ def as_markdown(result: Result) -> str:
 
 def write_markdown(result: Result, path: Path) -> None:
     """Write the results to the Markdown file at `path`. Replaces an earlier results table, or else appends."""
-    text = path.read_text(encoding="utf-8") if path.exists() else "# Performance\n\n"
+    text = path.read_text(encoding="utf-8") if exists(path) else "# Performance\n\n"
     before, begin, rest = text.partition(_BEGIN_MARKER)
     _, end, after = rest.partition(_END_MARKER)
     if not begin or not end:

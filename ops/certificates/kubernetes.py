@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 from raftstorage.ops.certificates.x509 import CertificateInfo, check_host
 from raftstorage.proto.databases import check_name
 from raftstorage.proto.transport.tls import CA_FILE, CERTIFICATE_FILE, CRL_FILE, KEY_FILE
+from raftstorage.proto.util.presence import exists
 
 _CHART = "raftstorage"
 #: The chart cuts the names of its objects to this length, before it adds their suffixes.
@@ -86,5 +87,5 @@ def build_secret(directory: Path, namespace: str) -> dict[str, Any]:
         "apiVersion": "v1",
         "kind": "Secret",
         "metadata": {"name": f"{directory.name}-tls", "namespace": namespace},
-        "data": {file.name: base64.b64encode(file.read_bytes()).decode() for file in files if file.exists()},
+        "data": {file.name: base64.b64encode(file.read_bytes()).decode() for file in files if exists(file)},
     }

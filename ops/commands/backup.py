@@ -15,6 +15,7 @@ from raftstorage.ops.connect.storages import check_addresses
 from raftstorage.ops.output.errors import CommandError
 from raftstorage.ops.output.progress import track_bytes
 from raftstorage.ops.output.terminal import PER_NODE, cli_command, echo, print_result, prompt
+from raftstorage.proto.util.presence import exists
 from typer.core import TyperGroup
 
 
@@ -24,7 +25,7 @@ class _BackupGroup(TyperGroup):
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
         if args and args[0] not in self.commands and args[0] not in ("--help", "-h"):
             word = args[0]
-            if "/" not in word and not Path(word).exists() and not ctx.resilient_parsing:
+            if "/" not in word and not exists(Path(word)) and not ctx.resilient_parsing:
                 for name in self.commands:
                     if _is_one_edit_apart(word, name):
                         ctx.fail(f"No such command {word!r}. Did you mean {name!r}? To back up, use ./{word}")

@@ -15,6 +15,7 @@ from raftstorage.ops.output.errors import require_node
 from raftstorage.ops.output.terminal import cli_command
 from raftstorage.proto.stores.locations import absolute_location
 from raftstorage.proto.transport.tls import TLS_VARIABLE
+from raftstorage.proto.util.presence import exists
 from raftstorage.proto.util.text import quote_argument
 from rich.console import Console
 
@@ -53,7 +54,7 @@ def up(
     """Run a local cluster in the foreground, until Ctrl-C."""
     require_node("raftstorage up")
     console = Console()
-    if port is None and not (directory / "cluster.json").exists():
+    if port is None and not exists(directory / "cluster.json"):
         port = 7441
     stop = threading.Event()
     for number in (signal.SIGINT, signal.SIGTERM, signal.SIGHUP):

@@ -19,6 +19,7 @@ from raftstorage.ops.arguments.options import ApplicationDatabaseOption, timeout
 from raftstorage.ops.connect.storages import open_objects
 from raftstorage.ops.output.terminal import cli_command, echo
 from raftstorage.proto.util.paths import expand_path
+from raftstorage.proto.util.presence import exists
 
 EMBEDDED_LOCATION = re.compile(r"embedded:(.+)|raftstorage\+embedded://([^?]+).*")
 #: The defaults of --timeout. With a URI, the shell waits as long as an application does.
@@ -89,7 +90,7 @@ def _find_new_directory(database: str) -> Path | None:
     if embedded is None:
         return None
     directory = expand_path(embedded[1] or embedded[2])
-    return None if (directory / "node.json").exists() else directory
+    return None if exists(directory / "node.json") else directory
 
 
 def _run_script(source: str, name: str, names: dict[str, Any]) -> None:

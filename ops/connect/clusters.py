@@ -18,6 +18,7 @@ from raftstorage.proto.addresses import EMBEDDED_PREFIX, UNIX_PREFIX
 from raftstorage.proto.transport.channels import SOCKET_NAME
 from raftstorage.proto.transport.sockets import short_path
 from raftstorage.proto.transport.tls import client_access
+from raftstorage.proto.util.presence import is_socket
 
 T = TypeVar("T")
 
@@ -35,7 +36,7 @@ def open_or_connect(addresses: str, opener: Callable[[str], T]) -> T:
     except DirectoryInUse:
         directory = embedded_directory(addresses)
         path = None if directory is None else Path(os.path.realpath(directory)) / SOCKET_NAME
-        if path is None or not path.is_socket():
+        if path is None or not is_socket(path):
             raise
     return opener(f"{UNIX_PREFIX}{path}")
 

@@ -24,6 +24,7 @@ from raftstorage.proto.addresses import split_address
 from raftstorage.proto.transport import dialing
 from raftstorage.proto.transport.dialing import SocketAddress
 from raftstorage.proto.util import files
+from raftstorage.proto.util.presence import exists
 
 P = ParamSpec("P")
 SLOW, FULL = "slow", "full"
@@ -49,7 +50,7 @@ def with_full_disk(statvfs: Callable[P, os.statvfs_result], fault: Path) -> Call
 
     def full(*args: P.args, **kwargs: P.kwargs) -> os.statvfs_result:
         found = statvfs(*args, **kwargs)
-        if not fault.exists():
+        if not exists(fault):
             return found
         numbers = list(found)
         numbers[_FREE_BLOCK_FIELDS] = 0, 0

@@ -22,6 +22,7 @@ from urllib.parse import urlencode, urlsplit
 from raftstorage.ops.output.errors import CommandError
 from raftstorage.proto.addresses import join_address
 from raftstorage.proto.util.extras import missing_extra_message
+from raftstorage.proto.util.presence import is_file
 
 #: The directory in which Kubernetes mounts a pod's service account.
 SERVICE_ACCOUNT = Path("/var/run/secrets/kubernetes.io/serviceaccount")
@@ -143,7 +144,7 @@ def _read_messages(stream: IO[bytes]) -> Iterator[bytes]:
 def from_pod(environment: Mapping[str, str], account: Path = SERVICE_ACCOUNT) -> KubeApi:
     """Create a client that uses the current pod's service account. Raises CommandError outside a pod."""
     host, port = (environment.get(f"KUBERNETES_SERVICE_{part}", "") for part in ("HOST", "PORT"))
-    if not host or not (account / "token").is_file():
+    if not host or not is_file(account / "token"):
         raise CommandError("not running in a pod with a service account: use --kubeconfig", 2)
     server = f"https://{join_address(host, port or 443)}"
     authority = account / "ca.crt"

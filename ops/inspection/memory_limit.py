@@ -14,6 +14,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from raftstorage.ops.output.errors import CommandError
+from raftstorage.proto.util.presence import exists
 
 #: A command may allocate this fraction of the machine's memory, or MIN_ALLOWANCE_BYTES if that is more.
 MAX_MEMORY_FRACTION = 0.25
@@ -55,7 +56,7 @@ def limit_memory() -> Iterator[None]:
     A MemoryError that ends the block becomes a CommandError. A limit that the process already has is kept. Does
     nothing on systems other than Linux.
     """
-    if sys.platform != "linux" or not _PROCESS_MEMORY.exists():
+    if sys.platform != "linux" or not exists(_PROCESS_MEMORY):
         yield
         return
     import resource

@@ -12,6 +12,7 @@ from typing import BinaryIO
 from raftstorage.client.blobs.layout import BUSHY, LAWN, detect_layout
 from raftstorage.ops.output.errors import CommandError
 from raftstorage.proto.util.files import make_directory_durably, open_durably, sync_directory, sync_name
+from raftstorage.proto.util.presence import exists
 from ZODB.blob import BLOB_SUFFIX, LAYOUT_MARKER, FilesystemHelper
 from ZODB.POSException import POSKeyError
 
@@ -140,7 +141,7 @@ def remove_staged_blobs(blob_dir: Path) -> None:
 
 def release_claim(blob_dir: Path) -> None:
     """Remove the directory's claim durably, if it has a claim."""
-    if (claim := blob_dir / CLAIM_FILE).exists():
+    if exists(claim := blob_dir / CLAIM_FILE):
         claim.unlink()
         sync_directory(blob_dir)
 
@@ -150,6 +151,6 @@ def prepare_blob_directory(blob_dir: Path) -> None:
     layout = require_datafs_layout(blob_dir)
     make_directory_durably(blob_dir)
     marker = blob_dir / LAYOUT_MARKER
-    if not marker.exists() or marker.stat().st_size == 0:
+    if not exists(marker) or marker.stat().st_size == 0:
         with open_durably(marker) as file:
             file.write(layout.encode())

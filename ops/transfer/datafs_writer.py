@@ -11,6 +11,7 @@ from raftstorage.ops.output.errors import CommandError
 from raftstorage.ops.output.progress import track_bytes
 from raftstorage.proto.tids import Z64
 from raftstorage.proto.util.files import sync_directory, sync_file
+from raftstorage.proto.util.presence import exists, is_directory, is_file
 from zc.lockfile import LockError, LockFile
 from ZODB.FileStorage import FileStorage, packed_version
 
@@ -39,9 +40,9 @@ def open_datafs_target(path: Path, blob_dir: Path | None) -> Iterator[Target]:
     A new file is written as Data.fs.part, and the next export resumes that file if this export is interrupted.
     Raises CommandError, without changing the target, if it cannot be written to.
     """
-    if not path.absolute().parent.is_dir():
+    if not is_directory(path.absolute().parent):
         raise CommandError(f"no such directory: {mask_location(str(path.absolute().parent))}", 2)
-    if path.exists() and not _is_placeholder(path):
+    if exists(path) and not _is_placeholder(path):
         _prepare_existing(path)
         require_intact(path)
         with _open(path, blob_dir) as target:
@@ -53,7 +54,7 @@ def open_datafs_target(path: Path, blob_dir: Path | None) -> Iterator[Target]:
 
 def _is_placeholder(path: Path) -> bool:
     """Return whether `path` is the empty file that an export leaves if it is killed in `publish`."""
-    return path.is_file() and path.lstat().st_size == 0 and has_data(Path(f"{path}.part"))
+    return is_file(path) and path.lstat().st_size == 0 and has_data(Path(f"{path}.part"))
 
 
 @contextmanager
@@ -79,13 +80,13 @@ def _lock_new_file(path: Path) -> Iterator[None]:
 def _open_new_file(path: Path, blob_dir: Path | None) -> Iterator[Target]:
     partial = path.with_name(path.name + ".part")
     written = False
-    if partial.exists():
+    if exists(partial):
         _prepare_existing(partial)
         if _is_placeholder(path):
             path.unlink()
         _truncate_unfinished(partial)
     try:
-        if not partial.exists():  # if FileStorage created the file, it would replace the blob directory
+        if not exists(partial):  # if FileStorage created the file, it would replace the blob directory
             partial.write_bytes(packed_version)
         with _open(partial, blob_dir) as target:
             target.receipt_file = ReceiptFile(partial, path)
@@ -94,7 +95,7 @@ def _open_new_file(path: Path, blob_dir: Path | None) -> Iterator[Target]:
         if written:
             publish(partial, path)
     finally:
-        if partial.exists() and _is_empty(partial):
+        if exists(partial) and _is_empty(partial):
             partial.unlink()
         for suffix in (".index", ".lock", ".tmp"):
             partial.with_name(partial.name + suffix).unlink(missing_ok=True)
@@ -102,7 +103,7 @@ def _open_new_file(path: Path, blob_dir: Path | None) -> Iterator[Target]:
 
 def _prepare_existing(path: Path) -> None:
     """Raise CommandError unless the file is a Data.fs or empty. An empty file gets the header of a Data.fs."""
-    if not path.is_file() or not is_data_file(path):
+    if not is_file(path) or not is_data_file(path):
         raise CommandError(f"{path} already exists and is not a Data.fs. It was not modified", 2)
     if path.stat().st_size == 0:
         with path.open("r+b") as file:  # never truncates, because the file is not locked yet

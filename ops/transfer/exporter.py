@@ -10,6 +10,7 @@ from raftstorage.ops.output.errors import CommandError
 from raftstorage.proto.epochs import Ancestry, Position, Presence, compare_epochs
 from raftstorage.proto.epochs import compare as compare_positions
 from raftstorage.proto.tids import Z64, next_tid, previous_tid
+from raftstorage.proto.util.presence import exists, is_directory
 from raftstorage.proto.util.text import quote_argument
 
 from . import copy
@@ -101,12 +102,12 @@ def _judge_receipt(saved: Position, now: Position, source: Endpoint) -> Proof:
 
 def _describe_foreign_owner(path: Path) -> str:
     """Return a warning if a target's file or directory, or else its parent, belongs to another account."""
-    found = [each.stat() for each in (path, path.absolute().parent) if each.exists()]
+    found = [each.stat() for each in (path, path.absolute().parent) if exists(each)]
     owner = next((each for each in found if each.st_uid not in (0, os.geteuid())), None)
     if owner is None:
         return ""
     # The pattern covers the index and the lock of a Data.fs, which is named *.part while it is new.
-    files = quote_argument(path) if path.is_dir() else quote_argument(str(path).removesuffix(".part")) + "*"
+    files = quote_argument(path) if is_directory(path) else quote_argument(str(path).removesuffix(".part")) + "*"
     return (
         f"the files that this export has created belong to user {os.geteuid()}, so the owner of their location "
         f"may be unable to write to them. Before you start the old storage, run as root: "

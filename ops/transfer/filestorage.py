@@ -17,6 +17,7 @@ from raftstorage.ops.output.errors import CommandError
 from raftstorage.ops.output.progress import track_bytes
 from raftstorage.ops.output.terminal import echo
 from raftstorage.proto.util.files import open_durably, sync_name
+from raftstorage.proto.util.presence import exists, is_directory, is_file
 from zc.lockfile import LockError, LockFile
 from ZODB.FileStorage import FileStorage, packed_version
 from ZODB.FileStorage.format import TRANS_HDR_LEN, CorruptedError
@@ -98,7 +99,7 @@ def _find_damage(corruptions: Iterable[Corruption]) -> Corruption | None:
 
 
 def has_data(path: Path) -> bool:
-    return path.is_file() and path.stat().st_size > len(packed_version)
+    return is_file(path) and path.stat().st_size > len(packed_version)
 
 
 def require_intact(path: Path) -> bool:
@@ -125,7 +126,7 @@ def prepare_target(path: Path, blob_dir: Path | None, *, create: bool, is_own_bl
             BlobStorage around the FileStorage stay.
     """
     try:
-        if not create and path.exists():
+        if not create and exists(path):
             if has_data(path) and require_intact(path):
                 # This truncates the unfinished transaction, but would still report its tid as the last one.
                 FileStorage(str(path)).close()
@@ -147,8 +148,8 @@ def prepare_target(path: Path, blob_dir: Path | None, *, create: bool, is_own_bl
 def _erase(path: Path, blob_dir: Path | None, *, with_blobs: bool) -> None:
     """Delete a Data.fs, and with `with_blobs` the blob files that it has added. Resumes after an interruption."""
     erased = Path(f"{path}{ERASED_SUFFIX}")
-    earlier = path if path.is_file() else erased
-    if blob_dir is not None and not blob_dir.is_dir():
+    earlier = path if is_file(path) else erased
+    if blob_dir is not None and not is_directory(blob_dir):
         blob_dir = None
     if blob_dir is not None and not (
         _is_blob_directory_of(earlier, path, blob_dir) if with_blobs else has_data(earlier)

@@ -12,6 +12,7 @@ from urllib.parse import unquote
 
 from raftstorage.ops.output.errors import CommandError
 from raftstorage.proto.util.encoding import decode_text
+from raftstorage.proto.util.presence import is_file
 
 MASK = "***"
 #: A larger file is taken for a Data.fs.
@@ -47,7 +48,7 @@ def mask_error(message: str, location: str) -> str:
 def _read_configuration(path: Path, seen: set[Path]) -> Iterator[str]:
     """Yield the text of a ZConfig file and of the files that it includes, or nothing for another location."""
     with suppress(OSError, ValueError):
-        if path.is_file() and path.resolve() not in seen and path.stat().st_size <= MAX_CONFIG_BYTES:
+        if is_file(path) and path.resolve() not in seen and path.stat().st_size <= MAX_CONFIG_BYTES:
             seen.add(path.resolve())
             yield (text := decode_text(path.read_bytes()))
             for name in _INCLUDE.findall(text):

@@ -16,6 +16,7 @@ from raftstorage.client.blobs.layout import BUSHY, LAWN
 from raftstorage.ops.output.errors import CommandError
 from raftstorage.proto.tids import Z64
 from raftstorage.proto.util.files import SyncBatch, sync, sync_file, sync_name
+from raftstorage.proto.util.presence import exists, is_file
 from ZODB.blob import LAYOUT_MARKER
 from ZODB.interfaces import IBlobStorageRestoreable, IStorageRestoreable
 from ZODB.POSException import UndoError
@@ -97,7 +98,7 @@ class Target(Endpoint):
         ZODB's storages sync no names, and a killed copy has not synced its blobs' directories.
         """
         for path in self.list_local_paths():
-            if path.is_file():
+            if is_file(path):
                 sync_file(path)
             sync_name(path)
         if may_be_interrupted and self._has_blob_directory():
@@ -118,7 +119,7 @@ class Target(Endpoint):
             return
         helper = self.kind.blob_helper
         batch, marker = SyncBatch(Path(helper.base_dir)), Path(helper.base_dir, LAYOUT_MARKER)
-        if marker.exists():
+        if exists(marker):
             batch.add(marker)
         yield lambda oid: batch.add(Path(helper.getPathForOID(oid)))
         batch.flush()
@@ -182,7 +183,7 @@ class Target(Endpoint):
         if not self._has_blob_directory() or self.kind.family is Family.RELSTORAGE:
             return None
         path = Path(self.kind.blob_helper.getBlobFilename(record.oid, record.tid))
-        return path if path.exists() and filecmp.cmp(path, staged, shallow=False) else None
+        return path if exists(path) and filecmp.cmp(path, staged, shallow=False) else None
 
     def _stage_blob(self, source: Any) -> Path:
         """Copy a blob to a temporary file that the storage is allowed to move."""

@@ -30,6 +30,7 @@ from typing import Generic, NamedTuple, TypeVar
 import grpc
 from raftstorage.proto.util.encoding import EncodingError, decode_text, detect_encoding
 from raftstorage.proto.util.extras import missing_extra_message
+from raftstorage.proto.util.presence import exists, is_directory
 
 log = logging.getLogger(__name__)
 
@@ -129,9 +130,9 @@ class TlsFiles:
         where = Path(directory)
         certificate, key = where / CERTIFICATE_FILE, where / KEY_FILE
         try:
-            if not where.is_dir():
+            if not is_directory(where):
                 raise TlsError(f"{where} is not a directory with {CERTIFICATE_FILE}, {KEY_FILE} and {CA_FILE}")
-            if not certificate.exists() and not key.exists():
+            if not exists(certificate) and not exists(key):
                 return cls(None, None, where / CA_FILE)
         except OSError as error:
             raise TlsError(f"{where} cannot be read: {(error.strerror or str(error)).lower()}") from error

@@ -29,6 +29,8 @@ ROOT = Path(__file__).parents[2]
 COMMAND = "raftstorage"
 #: Replaces the name `subprocess` in a module of the product, whose Python processes are then forked.
 FORKING_SUBPROCESS = SimpleNamespace(**vars(subprocess) | {"Popen": ForkedPopen})
+#: Put before a command, this makes file permissions apply to root too.
+UNPRIVILEGED = ["setpriv", "--bounding-set=-all", "--inh-caps=-all"] if os.geteuid() == 0 else []
 #: How often a new cluster checks its connections, before it leaves the first election to the nodes' timers.
 _MAX_CONNECTION_CHECKS = 10
 

@@ -12,6 +12,7 @@ from pathlib import Path
 from typing import Any, Protocol
 
 from persistent import Persistent
+from raftstorage.proto.util.presence import exists
 
 BLOB_SUFFIX, SAVEPOINT_SUFFIX = ".blob", ".spb"
 LAYOUT_MARKER = ".layout"
@@ -173,7 +174,7 @@ class FilesystemHelper:
     def create(self) -> None:
         Path(self.temp_dir).mkdir(parents=True, exist_ok=True)
         marker = Path(self.base_dir, LAYOUT_MARKER)
-        if not marker.exists():
+        if not exists(marker):
             marker.write_text(self.layout_name)
         elif (found := marker.read_text().strip()) != self.layout_name:
             raise ValueError(f"the blob directory {self.base_dir} has layout `{found}`, not `{self.layout_name}`")

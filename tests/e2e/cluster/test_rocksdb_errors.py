@@ -9,11 +9,10 @@ from pathlib import Path
 import pytest
 
 from tests.campaigns.nemesis.disk import DiskError, compile_shim
+from tests.support.commands import UNPRIVILEGED
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs LD_PRELOAD")
 ROOT = Path(__file__).parents[3]
-#: Makes file permissions apply to root too.
-UNPRIVILEGED = ["setpriv", "--bounding-set=-all", "--inh-caps=-all"] if os.geteuid() == 0 else []
 
 #: By operation, fault and file.
 KINDS = {

@@ -67,8 +67,8 @@ def test_full_disk_and_inaccessible_directory(tmp_path: Path, monkeypatch: pytes
     def closed(*_: object, **__: object) -> bool:
         raise PermissionError(errno.EACCES, os.strerror(errno.EACCES))
 
-    monkeypatch.setattr(Path, "exists", closed)
-    with pytest.raises(BackupError, match=f"^{tmp_path}: Permission denied$"):
+    with monkeypatch.context() as patch, pytest.raises(BackupError, match=f"^{tmp_path}: Permission denied$"):
+        patch.setattr(Path, "stat", closed)
         open_store(str(tmp_path))
 
 

@@ -127,8 +127,8 @@ def test_an_unreadable_directory_is_reported(files: Path, monkeypatch: pytest.Mo
     def refuse(path: Path) -> bool:
         raise PermissionError(errno.EACCES, "Permission denied", str(path))
 
-    monkeypatch.setattr(Path, "exists", refuse)  # simulated, because root can read everything
-    with pytest.raises(TlsError, match="files cannot be read: permission denied"):
+    with monkeypatch.context() as patch, pytest.raises(TlsError, match="files cannot be read: permission denied"):
+        patch.setattr(Path, "stat", refuse)  # simulated, because root can read everything
         client_access(files)
 
 
