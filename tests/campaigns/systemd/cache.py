@@ -15,6 +15,7 @@ from tests.campaigns.systemd.manual import ROOT
 SUITE, PYTHON_VERSION = "bookworm", "3.11"
 PACKAGES = "systemd,systemd-sysv,dbus,openssh-server,python3-venv"
 EXTRAS = ("backup", "node", "tls", "uvloop", "zodb")
+NODE_VERSIONS = "ops/image/requirements.txt"
 PLONE_VERSIONS = "helm/examples/plone/constraints.txt"
 
 
@@ -36,7 +37,8 @@ def download_wheels(cache: Path, checkout: Path) -> Path:
     wanted.update(each for extra in EXTRAS for each in project["optional-dependencies"][extra])
     wheels = cache / "wheels"
     _download(wheels, sorted(each for each in wanted if not each.startswith("raftstorage[")))
-    _download(wheels, ["--no-deps", *re.findall(r"(?m)^\w.*", (ROOT / PLONE_VERSIONS).read_text())])
+    for pins in (checkout / NODE_VERSIONS, ROOT / PLONE_VERSIONS):
+        _download(wheels, ["--no-deps", *re.findall(r"(?m)^\w.*", pins.read_text())])
     return wheels
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 from collections.abc import Callable, Iterator
 from datetime import UTC, datetime
@@ -16,9 +17,9 @@ from ZODB.blob import Blob
 from tests.campaigns.systemd import failover, procedures, replica
 from tests.campaigns.systemd.local import SFTP_SERVER, LocalMachines, ZodbSite
 from tests.campaigns.systemd.machines import ALL_NODES, REPLICA
-from tests.campaigns.systemd.manual import OPERATIONS, PRODUCTION
+from tests.campaigns.systemd.manual import MOVING, OPERATIONS, PRODUCTION
 from tests.support.commands import install_forking_command
-from tests.support.manual import read_blocks
+from tests.support.manual import read_blocks, read_page
 
 if TYPE_CHECKING:
     from raftstorage.ops.local import LocalCluster
@@ -50,6 +51,16 @@ def machines(tmp_path: Path) -> Iterator[LocalMachines]:
         yield machines
 
 
+def rehearse_with_mounted_databases(machines: LocalMachines) -> None:
+    recipe = read_page(MOVING, "Sites with mounted databases")
+    (issue,) = re.findall(r"`(raftstorage certs issue .*)`", recipe)
+    names = {"rehearsal", *re.findall(r"`(rehearsal[\w-]*)`", recipe)}
+    ZODB.DB(str(machines.directory / "old.fs")).close()
+    machines.run_as_admin(f"{issue}; raftstorage database create {' '.join(names)} --cluster $nodes")
+    for name in names:
+        machines.run_as_admin(f"raftstorage import old.fs --cluster $nodes/{name} --tls certs/plone")
+
+
 def test_the_production_page_leads_to_a_restored_commit(machines: LocalMachines, tmp_path: Path) -> None:
     procedures.deploy(machines, with_upkeep=True)
     machines.run_as_admin(*read_blocks(PRODUCTION, "Connect the application"))
@@ -58,6 +69,8 @@ def test_the_production_page_leads_to_a_restored_commit(machines: LocalMachines,
     (rehearsal,) = read_blocks(PRODUCTION, "Rehearse a restore")
     attempt = f"rm -rf restored; ({rehearsal}) || true"
     machines.wait_for(lambda: "['greeting']" in machines.run_as_admin(attempt), "the commit in a restored backup")
+
+    rehearse_with_mounted_databases(machines)
 
     pid, variable = (tmp_path / "node-1/pid").read_text(), "RAFTSTORAGE_BACKUP_AWS_ENDPOINT_URL"
     procedures.set_option(machines, "backup", '"s3://backups/site"')
