@@ -22,7 +22,7 @@ def make_process_tag() -> str:
 
 
 def has_exited(tag: str) -> bool:
-    """Return whether the process with this tag is known to have exited: it must have run beside this one."""
+    """Return whether the process with this tag has exited. False if that is unknown, as for another machine."""
     scope, _, pid = tag.partition("-")
     if not make_process_tag().startswith(f"{scope}-"):
         return False
