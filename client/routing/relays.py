@@ -122,7 +122,8 @@ class SessionHolds:
         """Record a request that the node has answered."""
         if len(self._expiry) > MAX_UNCHECKED_HOLDS:
             self.is_empty(now)  # drops the expired holds
-        message, is_refused = call.message, response.HasField("failure") or bool(response.vote.conflicts)
+        message = call.message
+        is_refused = response.HasField("failure") or (bool(response.vote.conflicts) and not message.has_merged)
         match call.kind:
             case "finish" | "commit" | "abort" if response.failure.reason not in OVERLOAD_REASONS:
                 self._expiry.pop(message.transaction_id, None)

@@ -44,7 +44,7 @@ class LockTable:
         self.writers: dict[bytes, bytes] = {}
         self.readers: dict[bytes, set[bytes]] = {}
         self.wait_queues: dict[bytes, deque[PendingTransaction]] = {}
-        self.coarse_holder: PendingTransaction | None = None
+        self.coarse_holder: LockRequest | None = None
         self._mutex = shared_lock()
 
     def clear(self) -> None:
@@ -69,21 +69,33 @@ class LockTable:
     def transfer(self, holder: LockRequest, txn: LockRequest) -> bool:
         """Pass the locks of `holder` to `txn`, ahead of all waiters. Thread-safe.
 
-        Returns False, having done nothing, unless `txn` needs exactly those locks.
+        Returns False, having done nothing, unless `txn` can take the place of `holder`. That is always the case if
+        both have the same objects.
         """
-        if txn.is_coarse or set(txn.written) != set(holder.written) or set(txn.checked) != set(holder.checked):
-            return False
         with self._mutex:
+            if not self._can_replace(holder, txn):
+                return False
             self._release(holder)
             self.acquire(txn)
         return True
+
+    def _can_replace(self, holder: LockRequest, txn: LockRequest) -> bool:
+        if holder.is_coarse != txn.is_coarse:
+            return False
+        if not txn.is_coarse:
+            return set(txn.written) == set(holder.written) and set(txn.checked) == set(holder.checked)
+        # Comparing a million oids would stall the event loop, so compare only those in the lock table.
+        if any(map(txn.accesses, self.writers)) or any(map(txn.writes, self.readers)):
+            return False
+        # The release of `txn` must wake everything that waits for `holder`.
+        return all(txn.accesses(oid) for oid in self.wait_queues if holder.accesses(oid))
 
     def find_blocker(self, txn: LockRequest) -> bytes | None:
         """Return an oid that `txn` has to wait for, or None if all of its objects are available.
 
         Transactions that are already waiting have priority; otherwise readers could starve a writer.
         """
-        if txn.is_coarse and isinstance(txn, PendingTransaction):
+        if txn.is_coarse:
             return self._find_coarse_blocker(txn)
         coarse = self.coarse_holder
         for oid in txn.written:
@@ -96,7 +108,7 @@ class LockTable:
                 return oid
         return None
 
-    def _find_coarse_blocker(self, txn: PendingTransaction) -> bytes | None:
+    def _find_coarse_blocker(self, txn: LockRequest) -> bytes | None:
         """Find a blocker by scanning the lock table, which is usually smaller than a coarse-locked transaction."""
         if ALL_OBJECTS in self.writers or ALL_OBJECTS in self.wait_queues:
             return ALL_OBJECTS
@@ -106,7 +118,7 @@ class LockTable:
         return next((oid for oid in self.readers if txn.writes(oid)), None)
 
     def acquire(self, txn: LockRequest) -> None:
-        if txn.is_coarse and isinstance(txn, PendingTransaction):
+        if txn.is_coarse:
             self.coarse_holder = txn
             self.writers[ALL_OBJECTS] = txn.transaction_id
             return
@@ -128,7 +140,7 @@ class LockTable:
                 self._mutex.release()
 
     def _release(self, txn: LockRequest) -> list[bytes]:
-        if txn.is_coarse and isinstance(txn, PendingTransaction):
+        if txn.is_coarse:
             if self.coarse_holder is not txn:
                 return []
             self.coarse_holder = None

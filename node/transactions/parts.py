@@ -17,6 +17,7 @@ from raftstorage.node.transactions.errors import busy, failure
 from raftstorage.node.transactions.spooling import SyncedSpool
 from raftstorage.proto import HISTORY_LEVEL, MAX_PART_OBJECTS
 from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.large_transactions import MAX_UNSPOOLED_BYTES
 from raftstorage.proto.util.files import Spool
 
 #: A SerialMap with more pages than this is freed incrementally.
@@ -26,7 +27,7 @@ _SHARDS = 16
 _ENTRY_BYTES = 9
 
 #: Bytes of a transaction that are kept in memory. Later parts are spooled to a file.
-MAX_IN_MEMORY_BYTES = 4 << 20
+MAX_IN_MEMORY_BYTES = MAX_UNSPOOLED_BYTES
 #: Approximate memory needed to index one record or read check.
 BYTES_PER_OID = 20
 #: Rough throughput of the members, used to estimate how long a large commit takes.

@@ -11,6 +11,7 @@ from persistent.list import PersistentList
 from raftstorage.client import ClientStorage
 from raftstorage.client.routing import payload
 from raftstorage.node.engine.commits.apply import Commits
+from raftstorage.proto import large_transactions
 from raftstorage.proto.transport.calls import LARGE_BUFFER_BYTES, Call
 
 pytestmark = pytest.mark.integration
@@ -34,7 +35,7 @@ def test_an_import_outlasts_its_timeout_while_the_node_applies_it(nodes, monkeyp
 
     monkeypatch.setattr(Commits, "apply_fragment", apply_slowly)
     monkeypatch.setattr(payload, "RECORDS_PER_PART", 8)
-    monkeypatch.setattr(payload, "SLOW_NODE_OBJECTS_PER_SECOND", 1e9)
+    monkeypatch.setattr(large_transactions, "SLOW_NODE_OBJECTS_PER_SECOND", 1e9)
     with closing(ZODB.DB(str(tmp_path / "Data.fs"))) as source:
         with source.transaction() as connection:
             connection.root.lists = [PersistentList() for _ in range(1001)]

@@ -7,6 +7,7 @@ import random
 import pytest
 from raftstorage.client.routing import payload
 from raftstorage.client.routing.payload import LargeBody, Record, SpooledParts, SpooledRecords, make_body
+from raftstorage.proto import large_transactions
 from raftstorage.proto import storage_pb2 as pb
 
 
@@ -79,8 +80,8 @@ def test_each_part_is_as_full_as_the_limits_allow(monkeypatch, container, sizes,
     for piece, continues in zip(pieces, [False, *(each.more for each in pieces)], strict=False):
         assert piece.base_serial + piece.data_tid == (b"" if continues else b"base....hint....")
     objects = len(pieces) + checks
-    seconds = sum(body.parts.sizes) / payload.SLOW_NODE_BYTES_PER_SECOND
-    assert body.parts.extra_timeout == seconds + objects / payload.SLOW_NODE_OBJECTS_PER_SECOND
+    seconds = sum(body.parts.sizes) / large_transactions.SLOW_NODE_BYTES_PER_SECOND
+    assert body.parts.extra_timeout == seconds + objects / large_transactions.SLOW_NODE_OBJECTS_PER_SECOND
 
 
 @pytest.mark.parametrize(

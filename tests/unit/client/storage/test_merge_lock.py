@@ -166,9 +166,9 @@ def test_a_slow_merge_commits_after_its_lease_has_doubled(shared_nodes, stack, l
     """Each step outlasts a lease, because it waits for the rival's commit. The tenth vote succeeds."""
     leases, create = [], merge_locks._MergeLock.__init__
 
-    def record_lease(lock, vote, seconds, now):
-        leases.append(seconds)
-        create(lock, vote, seconds, now)
+    def record_lease(lock, vote, terms, now):
+        leases.append(terms.lease_seconds)
+        create(lock, vote, terms, now)
 
     lease_patch.setattr(merge_locks, "FIRST_LEASE_SECONDS", 0.001)
     lease_patch.setattr(merge_locks._MergeLock, "__init__", record_lease)

@@ -149,7 +149,9 @@ async def test_a_pause_counts_against_no_deadline_of_its_session(tmp_path, disk,
             await client.ask(ping=pb.Ping())
             clock.return_value += LEASE_SECONDS + late_seconds
             env.service.tick(clock.return_value)
-            assert any(A in each.ping.advancing_ids for each in [*client.seen, await client.event()])
+            await client.ask(ping=pb.Ping())
+            # Released clients restart their deadline at each notice, and would resend a refused spool for ever.
+            assert not any(each.ping.advancing_ids for each in client.seen)
             outcomes = [await client.ask(finish=pb.Finish(transaction_id=B)), await client.ask(commit=commit)]
         assert [each.HasField("committed") for each in outcomes] == [late_seconds < 0] * 2
 

@@ -250,7 +250,7 @@ class CommitMachine(RuleBasedStateMachine):
 
     def submit(self, coordinator: Coordinator, work: PendingTransaction) -> None:
         """Every second transaction claims to have merged, so that its conflicts take merge locks."""
-        work.has_merged = work.is_vote and int(work.transaction_id) % 2 == 1
+        work.wants_merge_lock = work.is_vote and int(work.transaction_id) % 2 == 1
         coordinator.begin(work, self.now)
 
     def body_of(self, command: pb.Command) -> bytes:

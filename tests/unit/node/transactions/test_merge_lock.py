@@ -43,7 +43,7 @@ class Leader(CoordinatorNode):
             parts = collect_parts(transaction_id, bodies, body)
         header = pb.Transaction.FromString(body)
         work = PendingTransaction(transaction_id, transaction_id, header, body, responses.append, True, parts)
-        work.has_merged, work.ticket = has_merged, LAST_TICKET
+        work.wants_merge_lock, work.ticket = has_merged, LAST_TICKET
         self.coordinator.begin(work, now)
         return responses
 
@@ -67,9 +67,18 @@ def state(responses):
     return "conflicts" if event.vote.conflicts else "accepted"
 
 
-@pytest.fixture(params=[False, True], ids=["one request", "parts"])
-def leader(request):
-    return Leader(request.param)
+@pytest.fixture(params=["one request", "parts", "coarse"])
+def leader(request, monkeypatch):
+    if request.param == "coarse":
+        monkeypatch.setattr(pending, "COARSE_LOCK_THRESHOLD", 0)
+    return Leader(in_parts=request.param != "one request")
+
+
+@pytest.fixture(params=["parts", "coarse"])
+def large(request, monkeypatch):
+    """A leader whose `ask` sends parts."""
+    monkeypatch.setattr(pending, "COARSE_LOCK_THRESHOLD", 1 if request.param == "coarse" else 1000)
+    return Leader(in_parts=True)
 
 
 @pytest.mark.parametrize(
@@ -80,13 +89,6 @@ def leader(request):
 def test_only_a_vote_that_can_merge_again_keeps_its_objects(leader, has_merged, checks, rival):
     assert state(leader.ask(A, change(1, checks=checks), has_merged)) == "conflicts"
     assert state(leader.vote(B, leader.current(1))) == rival
-
-
-def test_a_coarse_vote_takes_no_merge_lock(monkeypatch):
-    monkeypatch.setattr(pending, "COARSE_LOCK_THRESHOLD", 1)
-    leader = Leader(in_parts=True)
-    assert state(leader.ask(A, change(1, 2))) == "conflicts"
-    assert leader.coordinator.is_idle
 
 
 ENDINGS = {
@@ -145,7 +147,8 @@ def measure_lease(leader, transaction_id, began):
 
 
 def test_the_lease_doubles_after_each_expiry_for_that_transaction_only(leader):
-    assert [measure_lease(leader, A, NOW + 100 * turn) for turn in range(7)] == [1, 2, 4, 8, 16, LEASE, LEASE]
+    leases = [measure_lease(leader, A, NOW + 100 * turn) for turn in range(9)]
+    assert leases == [1, 2, 4, 8, 16, LEASE, LEASE, *([0, 0] if leader.in_parts else [LEASE, LEASE])]
     assert measure_lease(leader, C, NOW + 1000) == 1
 
 
@@ -155,14 +158,17 @@ def test_only_the_latest_expired_leases_are_remembered():
     assert leases == [1, 2, 1, 1]
 
 
-def test_a_short_lease_expires_before_a_longer_one_that_began_earlier(leader):
+def test_a_short_lease_expires_before_a_longer_one_that_began_earlier():
+    leader = Leader()
     for turn in range(3):
         measure_lease(leader, A, NOW - 100 + 10 * turn)
     leader.ask(A, change(2))
     assert measure_lease(leader, C, NOW) == 1
 
 
-def test_each_client_that_froze_while_it_waited_delays_the_others_by_a_second(leader):
+@pytest.mark.parametrize("in_parts", [False, True])
+def test_each_client_that_froze_while_it_waited_delays_the_others_by_a_second(in_parts):
+    leader = Leader(in_parts)
     leader.vote(A, leader.current(1))
     frozen = [leader.ask(bytes([number]) * 16, change(1)) for number in range(3)]
     healthy = leader.vote(B, leader.current(1))
@@ -306,3 +312,167 @@ def test_a_pause_of_its_owners_stream_extends_a_merge_lock(leader, paused, rival
     leader.coordinator.extend_leases(paused, 2 * LEASE)
     leader.coordinator.tick(NOW + LEASE)
     assert state(leader.vote(B, leader.current(1), NOW + LEASE)) == rival
+
+
+def measure_hold(leader, each_second, began=NOW):
+    """Take a merge lock on objects 1 and 2. Return the whole seconds for which a rival then waits."""
+    assert state(leader.ask(A, change(1, 2), now=began)) == "conflicts"
+    rival = leader.vote(B, leader.current(2), began)
+    for tenths in itertools.count(step=5):
+        now = began + tenths / 10
+        leader.coordinator.tick(now)
+        if rival or tenths > 10_000:
+            leader.coordinator.abort(B, now)
+            return tenths // 10
+        each_second(leader, now)
+
+
+def receive_part(leader, now):
+    leader.coordinator.on_part_received(A, now)
+
+
+#: What the holder's client does, and the seconds after which a rival gets its turn. The limit is three leases.
+HOLDERS = {
+    "freezes": (lambda leader, now: None, 1),
+    "freezes during the resend": (lambda leader, now: now <= NOW + 20 and receive_part(leader, now), 21),
+    "trickles parts": (receive_part, 3 * LEASE),
+    "sends another transaction": (lambda leader, now: leader.coordinator.on_part_received(C, now), 1),
+    "is paused by a slow disk": (lambda leader, now: leader.coordinator.extend_leases(A, 0.5), 3 * LEASE),
+    "never merges": (
+        lambda leader, now: (receive_part(leader, now), leader.ask(A, change(1, 2), now=now))[0],
+        3 * LEASE,
+    ),
+}
+
+
+@pytest.mark.parametrize("holder", HOLDERS)
+def test_no_holder_outlasts_its_lease_or_its_time_limit(large, holder):
+    each_second, seconds = HOLDERS[holder]
+    assert measure_hold(large, each_second) == seconds
+
+
+def test_the_time_limit_is_for_all_merge_locks_of_a_transaction_together(large):
+    def reconnect_after_a_minute(leader, now):
+        receive_part(leader, now)
+        if now == NOW + 60:
+            leader.coordinator.on_session_closed(A, now)
+
+    holds = [measure_hold(large, reconnect_after_a_minute, NOW + 1000 * turn) for turn in range(3)]
+    assert holds == [60, 30, 0]
+
+
+def test_the_time_limit_and_the_first_lease_grow_with_the_transaction():
+    """The manual gives a second for each 2 MiB and for each 2,000 objects."""
+    transaction = change(1, *range(100, 20_099))
+    transaction.records[0].data = bytes((20 << 20) - transaction.ByteSize())
+    for each_second, seconds in (lambda leader, now: None, 3), (receive_part, 3 * LEASE + 10 + 10):
+        leader, responses = Leader(), []
+        bodies, rest = split_transaction(transaction, [1000] * 20)
+        work = PendingTransaction(
+            A, A, pb.Transaction(), rest, responses.append, True, collect_parts(A, bodies, rest)
+        )
+        work.wants_merge_lock = True
+        leader.coordinator.begin(work, NOW)
+        while leader.coordinator.has_deferred_work:
+            leader.coordinator.advance(NOW)
+        rival = leader.vote(B, leader.current(1))
+        for waited in itertools.count():
+            leader.coordinator.tick(NOW + waited + 0.01)
+            if rival:
+                break
+            each_second(leader, NOW + waited + 0.5)
+        assert (state(responses), waited) == ("conflicts", seconds)
+
+
+def test_a_part_does_not_renew_the_lock_of_a_small_transaction():
+    assert measure_hold(Leader(), receive_part) == 1
+
+
+def start_slow_check(threshold, monkeypatch):
+    monkeypatch.setattr(pending, "COARSE_LOCK_THRESHOLD", threshold)
+    leader = Leader(in_parts=True, limits=CoordinatorLimits(slice_objects=1))
+
+    def finish_checks(now=NOW):
+        while leader.coordinator.has_deferred_work:
+            leader.coordinator.advance(now)
+
+    return leader, finish_checks
+
+
+@pytest.mark.parametrize("threshold", [1, 1000], ids=["coarse", "parts"])
+def test_waiters_are_notified_from_the_resend_until_the_commit(threshold, monkeypatch):
+    leader, finish_checks = start_slow_check(threshold, monkeypatch)
+
+    def is_notified(responses, with_proposed=False):
+        return responses.append in leader.coordinator.list_long_requests(with_proposed=with_proposed)
+
+    leader.ask(A, change(1, 2, 3))
+    finish_checks()
+    rival = leader.vote(B, leader.current(2))
+    leader.vote(b"D" * 16, change(9))
+    bystander = leader.vote(C, change(9))
+    assert is_notified(rival) and not is_notified(bystander)
+    second = leader.ask(A, leader.current(1, 2, 3))
+    leader.coordinator.tick(NOW + 20)  # the lease does not run during the check
+    assert (state(second), state(rival), is_notified(rival)) == ("waiting", "waiting", True)
+    finish_checks(NOW + 20)
+    assert state(second) == "accepted" and not is_notified(rival, with_proposed=True)
+    leader.finish(A, NOW + 20)
+    assert is_notified(rival, with_proposed=True) and not is_notified(rival)
+    leader.apply()
+    assert state(rival) == "conflicts"
+
+
+def test_the_waiters_of_a_small_merge_lock_are_not_notified():
+    leader = Leader()
+    leader.ask(A, change(1))
+    leader.vote(B, leader.current(1))
+    assert leader.coordinator.list_long_requests(with_proposed=True) == []
+
+
+@pytest.mark.parametrize("threshold", [1, 1000], ids=["coarse", "parts"])
+def test_a_large_waiter_keeps_its_turn_while_its_check_catches_up(threshold, monkeypatch):
+    leader, finish_checks = start_slow_check(threshold, monkeypatch)
+    leader.vote(B, leader.current(1, 7, 8))
+    rebuild = leader.ask(A, change(1, 2))
+    finish_checks()
+    leader.complete(B)
+    editor = leader.vote(C, leader.current(1))
+    finish_checks()
+    assert (state(rebuild), state(editor)) == ("conflicts", "waiting")
+
+
+def test_a_merge_lock_covers_the_objects_that_have_not_conflicted_yet(large):
+    """Otherwise each resend could meet a new conflict."""
+    transaction = large.current(1, 2)
+    transaction.records[0].base_serial = Z64
+    (response,) = large.ask(A, transaction)
+    assert [each.oid for each in response.vote.conflicts] == [oid(1)]
+    assert state(large.vote(B, large.current(2))) == "waiting"
+    assert state(large.vote(C, change(9))) == "accepted"
+
+
+@pytest.mark.parametrize("is_free", [False, True])
+def test_a_merge_lock_grows_to_a_new_conflict_completely_or_is_released(leader, is_free):
+    leader.ask(A, change(1, 5))
+    if not is_free:
+        leader.vote(B, leader.current(2))
+    wider = leader.ask(A, change(1, 2, 5))
+    rival = leader.vote(C, leader.current(1))
+    assert (state(wider), state(rival)) == (("conflicts", "waiting") if is_free else ("waiting", "accepted"))
+
+
+def test_two_large_transactions_that_share_two_counters_commit_in_turn(large):
+    first, second = large.ask(A, change(1, 2, 5)), large.ask(B, change(2, 1, 6))
+    assert (state(first), state(second)) == ("conflicts", "waiting")
+    assert state(large.ask(A, large.current(1, 2, 5))) == "accepted"
+    large.complete(A)
+    assert (state(second), state(editor := large.vote(C, large.current(1)))) == ("conflicts", "waiting")
+    assert state(large.ask(B, large.current(2, 1, 6))) == "accepted"
+    large.complete(B)
+    assert state(editor) == "conflicts" and large.coordinator.is_idle
+
+
+def test_a_vote_that_does_not_ask_never_waits_for_its_own_merge_lock(leader):
+    leader.ask(A, change(1))
+    assert state(leader.ask(A, leader.current(1), has_merged=False)) == "accepted"
