@@ -173,7 +173,8 @@ def leader_flow(
         context: The client's shared state.
         call: The request for the first attempt.
         timeout: Seconds until the deadline, which is extended by the time that slow nodes need for the call's
-            parts. The timeout starts again whenever the leader reports progress with the transaction.
+            parts. No attempt starts after the deadline. The attempt in flight may outlast it, because its timeout
+            starts again whenever the leader reports progress.
         make_retry: Builds the request for later attempts, such as a Commit after a Finish. It is not used while
             the leader that holds the vote only asks the client to retry later.
         start_at: The address of the leader that holds the vote.
@@ -217,6 +218,7 @@ class _LeaderCall:
     _is_substitute: bool  # the target was chosen only because the leader was unreachable
     _series: deque[Call] | None = None  # the requests that follow if the latest attempt succeeds
     _space_wait: SpaceWait | None = None  # created at the first rejection
+    _prolonged_until = -math.inf  # the end of the wait for the latest attempt, if progress has prolonged it
     _pause_until: float
     _is_pause_fixed: bool  # only a new leader ends the pause early
 
@@ -265,6 +267,8 @@ class _LeaderCall:
             return self._start_pause(0.0)
         if self.attempt:
             self._context.count_retry(self._call.kind)
+            self._prolonged_until = -math.inf
+            self._take_progress(target)  # a notice that is left over concerns an earlier attempt
         if target.address != self._holder:
             self._holder = ""  # the leader that holds the vote has been replaced
         if self._make_retry is None or self._holder or not (self._has_voted or self.attempt):
@@ -321,8 +325,8 @@ class _LeaderCall:
                 self.response = outcome.event
                 return DONE
         elif isinstance(outcome, Signal):
-            if self._target.take_progress(getattr(self._call.message, "transaction_id", b"")):
-                self._deadline = self._clock() + self._timeout
+            if self._take_progress(self._target):
+                self._prolonged_until = self._clock() + self._timeout
             if self._stops_waiting():
                 self._holder = ""
                 return SEND
@@ -330,13 +334,20 @@ class _LeaderCall:
             _record_attempt(self.attempts, outcome)
             if outcome.attempt == self.attempt:
                 return self._on_rejection(outcome.event) if isinstance(outcome, Response) else self._on_loss()
-        self.step = Step(None, max(0.0, min(self._deadline - self._clock(), 1.0)))
+        self.step = Step(None, max(0.0, min(self._measure_wait_left(), 1.0)))
         return WAIT
+
+    def _take_progress(self, replica: Replica) -> bool:
+        return replica.take_progress(getattr(self._call.message, "transaction_id", b""))
+
+    def _measure_wait_left(self) -> float:
+        """Return the seconds for which the latest attempt may still wait for its response."""
+        return max(self._deadline, self._prolonged_until) - self._clock()
 
     def _stops_waiting(self) -> bool:
         """Return whether to give up on the latest attempt, which has had no response."""
         table = self._table
-        if self._deadline - self._clock() <= 0:
+        if self._measure_wait_left() <= 0:
             return True
         if table.term > self._known_leader[0] and self._has_other_leader():
             return True  # the old leader may never respond

@@ -157,10 +157,23 @@ class Attempts(dict[int, pb.Failure | None]):
         )
 
     def timeout_error(self, latest: int, kind: str, table: ReplicaTable) -> Exception:
-        """Return the error to raise at the deadline."""
+        """Return the error to raise at the deadline.
+
+        The error names the latest refusal of an overloaded leader, even if the deadline or the leader's handover
+        has ended a later attempt.
+        """
         while latest in self and self[latest] is None:
             latest -= 1
-        return leader_timeout_error(self.get(latest) or pb.Failure(), kind, table)
+        failure = self.get(latest) or pb.Failure()
+        refusal = self._find_overload_refusal()
+        if refusal is None or refusal is failure or failure.reason == pb.READ_ONLY or failure.over_quota:
+            return leader_timeout_error(failure, kind, table)
+        error = leader_timeout_error(refusal, kind)  # the refusal may have come from an earlier leader
+        return type(error)(f"{error}. No leader answered a later attempt in time{explain_leader(table)}")
+
+    def _find_overload_refusal(self) -> pb.Failure | None:
+        failures = (self[attempt] for attempt in sorted(self, reverse=True))
+        return next((each for each in failures if each is not None and each.reason in OVERLOAD_REASONS), None)
 
 
 def error_after_send(

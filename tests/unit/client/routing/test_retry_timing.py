@@ -5,7 +5,13 @@ from __future__ import annotations
 from unittest.mock import Mock
 
 import pytest
-from raftstorage.client.errors import ClientDisconnected, CommitOutcomeUnknown, RequestRefused, StorageFull
+from raftstorage.client.errors import (
+    ClientDisconnected,
+    CommitOutcomeUnknown,
+    RequestRefused,
+    StorageBusy,
+    StorageFull,
+)
 from raftstorage.client.routing import leader, reads, retry
 from raftstorage.client.routing.leader import leader_flow
 from raftstorage.client.routing.payload import BodyWithBlobs, LargeBody, Parts
@@ -249,3 +255,61 @@ def test_a_commit_times_out_only_after_its_progress_has_ended(world, reported_id
                 world.table.leader().advancing_ids = {reported_id}
             world.tell(Signal.TIMEOUT)
     assert world.now - begun == seconds
+
+
+@pytest.mark.parametrize(
+    ("kind", "refusal", "error"),
+    [
+        ("vote", retry_later(pb.STORAGE_FULL, 100), StorageFull),
+        ("vote", retry_later(pb.BUSY, 100), StorageBusy),
+        ("vote", failure(pb.NOT_LEADER), ClientDisconnected),
+        ("vote", None, ClientDisconnected),
+        ("commit", retry_later(pb.STORAGE_FULL, 100), StorageFull),
+        ("commit", failure(pb.LEADERSHIP_LOST), CommitOutcomeUnknown),
+        ("commit", None, CommitOutcomeUnknown),
+    ],
+)
+def test_progress_prolongs_only_the_attempt_in_flight(world, kind, refusal, error):
+    """Every attempt makes progress for three seconds, and then fails. The timeout is five seconds."""
+    begun, starts = world.now, []
+    message = (pb.Vote if kind == "vote" else pb.Commit)(transaction_id=b"ours")
+    world.start(world.lead(Call(kind, message), committing=kind == "commit"))
+    with pytest.raises(error):
+        while world.now < begun + 60:
+            if (send := world.step.send) is None or send.call.kind == "abort":
+                world.tell(Signal.TIMEOUT)
+                continue
+            starts.append(world.now)
+            while world.now < starts[-1] + 3:
+                world.table.replicas[send.address].advancing_ids = {b"ours"}
+                world.tell(Signal.TIMEOUT)
+            if refusal is None:
+                world.tell(StreamLost(send.address, send.attempt))
+            else:
+                world.tell(Response(send.address, refusal, send.attempt))
+    assert len(starts) == 2 and starts[-1] < begun + 5 < world.now
+
+
+def test_a_notice_for_an_earlier_attempt_does_not_prolong_the_next(world):
+    begun = world.now
+    send = world.start(world.lead(Call("commit", pb.Commit(transaction_id=b"ours")), committing=True))
+    world.table.leader().advancing_ids = {b"ours"}
+    world.tell(Response(send.address, retry_later(pb.BUSY, 2000), send.attempt))
+    with pytest.raises(CommitOutcomeUnknown):
+        while True:
+            world.tell(Signal.TIMEOUT)
+    assert world.now - begun == pytest.approx(5)
+
+
+@pytest.mark.parametrize("later_answer", [None, failure(pb.NOT_LEADER)], ids=["in flight", "handover"])
+def test_the_error_names_the_refusal_although_a_later_attempt_has_ended_otherwise(world, later_answer):
+    send = world.start(world.lead(Call("vote", pb.Vote(transaction_id=b"ours"))))
+    refusal = retry_later(pb.STORAGE_FULL, 100)
+    refusal.failure.message = "the disk is nearly full"
+    world.tell(Response(send.address, refusal, send.attempt))
+    with pytest.raises(StorageFull, match=r"the disk is nearly full\. No leader answered a later attempt in time"):
+        while True:
+            if (send := world.step.send) is not None and later_answer is not None:
+                world.tell(Response(send.address, later_answer, send.attempt))
+            else:
+                world.tell(Signal.TIMEOUT)
