@@ -26,6 +26,7 @@ from tests.simulation.crash_points import CRASH_POINTS, PACK_POINTS
 from tests.simulation.evidence import EVIDENCE_SCENARIO
 from tests.simulation.faults import KINDS, SCENARIOS
 from tests.simulation.hosting import DATABASES_SCENARIO, FLOOD_SCENARIO
+from tests.simulation.merges import MERGE_SCENARIO
 from tests.simulation.mutants.catalog import BY_NAME, CAUGHT, CAUGHT_FILE, FOCUS, MUTANTS
 from tests.simulation.replacement import REPLACEMENT_SCENARIO
 from tests.simulation.restores import RESTORE_SCENARIO
@@ -64,6 +65,7 @@ def main(
         WITNESS_SCENARIO,
         GROWTH_SCENARIO,
         RESERVATION_SCENARIO,
+        MERGE_SCENARIO,
     )
     kinds = sorted(
         [

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import cache, partial
 
 from prometheus_client import CollectorRegistry
@@ -435,12 +435,20 @@ class SimClient:
         return await self.commit_transaction(work, one_phase=one_phase)
 
     async def commit_transaction(
-        self, work: Transaction, *, one_phase: bool, before_commit: Callable[[], object] = tuple
+        self,
+        work: Transaction,
+        *,
+        one_phase: bool,
+        before_commit: Callable[[], object] = tuple,
+        vote: Callable[[Transaction], Awaitable[str]] | None = None,
     ) -> bytes:
-        """Run `commit` for the result of `build_transaction`. `before_commit` is called after any vote."""
+        """Run `commit` for the result of `build_transaction`.
+
+        `before_commit` is called after any vote, and `vote` replaces the method of that name.
+        """
         self.record_unknown_outcome = partial(self.record_outcome, work, "unknown")
         try:
-            voted_at = "" if one_phase else await self.vote(work)
+            voted_at = "" if one_phase else await (vote or self.vote)(work)
             before_commit()
             self.invalidations.hold(list(work.writes))
             try:

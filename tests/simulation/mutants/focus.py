@@ -8,6 +8,7 @@ from tests.simulation.contenders import RESERVATION_SCENARIO
 from tests.simulation.corruption.scenario import CORRUPTION_SCENARIO
 from tests.simulation.evidence import EVIDENCE_SCENARIO
 from tests.simulation.hosting import DATABASES_SCENARIO, FLOOD_SCENARIO
+from tests.simulation.merges import MERGE_SCENARIO
 from tests.simulation.mutants import raft_changes as changes
 from tests.simulation.mutants.availability import AVAILABILITY_MUTANTS
 from tests.simulation.mutants.blobs import CARRIED_MUTANTS
@@ -16,6 +17,7 @@ from tests.simulation.mutants.databases import DATABASE_MUTANTS
 from tests.simulation.mutants.evidence import SLOW_LINK_MUTANTS
 from tests.simulation.mutants.joint import JOINT_MUTANTS
 from tests.simulation.mutants.links import LINK_MUTANTS
+from tests.simulation.mutants.merges import MERGE_MUTANTS
 from tests.simulation.mutants.reservations import RESERVATION_MUTANTS
 from tests.simulation.mutants.restores import BACKUP_MUTANTS
 from tests.simulation.mutants.reverts import REVERT_MUTANTS
@@ -79,6 +81,7 @@ FOCUS: dict[str, tuple[str, ...]] = {
     **dict.fromkeys((mutant.__name__ for mutant in RESERVATION_MUTANTS), (RESERVATION_SCENARIO,)),
     **dict.fromkeys((mutant.__name__ for mutant in (*AVAILABILITY_MUTANTS, *LINK_MUTANTS)), (OUTAGE_SCENARIO,)),
     **dict.fromkeys((mutant.__name__ for mutant in REVERT_MUTANTS), (REVERT_SCENARIO,)),
+    **dict.fromkeys((mutant.__name__ for mutant in MERGE_MUTANTS), (MERGE_SCENARIO,)),
     "stays_with_a_replaced_node": (REPLACEMENT_SCENARIO,),
     **dict.fromkeys((mutant.__name__ for mutant in SLOW_LINK_MUTANTS), (OUTAGE_SCENARIO,)),
     "acknowledges_an_entry_that_is_still_arriving": (EVIDENCE_SCENARIO,),
