@@ -166,7 +166,9 @@ def failure_to_error(failure: pb.Failure) -> Exception:
         case pb.LEASE_EXPIRED:
             return LeaseExpired(text)
         case pb.NO_UPLOAD:
-            return UploadExpired(text)
+            return UploadExpired(
+                f"{text}. Uploads expire after one hour, so commit in batches if a transaction's blobs take longer"
+            )
         case pb.UNKNOWN_VOTE | pb.STALE_TID:
             return POSException.StorageTransactionError(text)
         case pb.PROTOCOL_MISMATCH:
