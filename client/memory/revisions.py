@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import zlib
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from pathlib import Path
 from typing import NamedTuple
 
@@ -94,16 +94,14 @@ class RevisionStore:
     def last_pack_tid(self) -> bytes:
         return self.last_pack
 
-    def load_transaction(self, tid: bytes) -> pb.CommittedTransaction | None:
-        found = self.transactions.get(tid)
-        return None if found is None else found.to_message()
+    def iter_transaction(self, tid: bytes) -> Iterator[pb.CommittedTransaction]:
+        if (found := self.transactions.get(tid)) is not None:
+            yield found.to_message()
 
-    def load_before(self, oids: Iterable[bytes], tid: bytes) -> dict[bytes, ObjectRevision]:
-        found = {oid: self.find_before(oid, tid)[0] for oid in oids}
-        return {
-            oid: NO_REVISION if each is None else ObjectRevision(each.data, each.tid)
-            for oid, each in found.items()
-        }
+    def iter_before(self, oids: Iterable[bytes], tid: bytes) -> Iterator[tuple[bytes, ObjectRevision]]:
+        for oid in oids:
+            found = self.find_before(oid, tid)[0]
+            yield oid, NO_REVISION if found is None else ObjectRevision(found.data, found.tid)
 
     def blob_info(self, oid: bytes, serial: bytes) -> tuple[int, int] | None:
         found = self.find_exact(oid, serial)

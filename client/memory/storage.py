@@ -74,10 +74,11 @@ class _ActiveTransaction:
         Objects for whose record `leave` returns true are left unchanged. Raises UndoError, without storing
         anything, if the transaction cannot be undone.
         """
-        records = Undo(self._storage.revisions, tid, self.records, self._storage, leave).build_records()
-        for record in records:
+        oids = []
+        for record in Undo(self._storage.revisions, tid, self.records, self._storage, leave).build_records():
             self.put(record)
-        return [record.oid for record in records]
+            oids.append(record.oid)
+        return oids
 
 
 @zope.interface.implementer(

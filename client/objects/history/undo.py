@@ -6,7 +6,7 @@ import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Set
 from contextlib import contextmanager, suppress
 from functools import partial
-from itertools import islice, product, takewhile
+from itertools import chain, islice, product, takewhile
 from typing import Any
 
 import transaction
@@ -15,6 +15,7 @@ from raftstorage.client.objects.records.index_state import WANTED_BY
 from raftstorage.client.storage.blob_staging import may_have_blob
 from raftstorage.client.storage.errors import zodb_errors
 from raftstorage.client.storage.history.in_place import RESTORE_MARK, includes_restore
+from raftstorage.client.storage.history.snapshot_reader import SnapshotReader
 from raftstorage.client.storage.history.transaction_reader import TransactionReader
 from raftstorage.client.zodb import POSException
 from raftstorage.proto.records import may_have_attribute
@@ -30,7 +31,7 @@ from ..mvcc import Snapshot, current_serial
 from ..records.btrees import is_tree
 from ..records.conflict_resolution import ConflictResolver, recomputes_entries
 from ..records.graph import decode_record, load_record, load_record_before
-from ..records.index_state import INDEXED, attributes_in, protected_memberships
+from ..records.index_state import INDEX_STATE_ATTRIBUTES, INDEXED, attributes_in, protected_memberships
 from ..records.kinds import is_collection_record, is_index_record, is_tree_record
 from .entries import undo_id
 
@@ -102,10 +103,17 @@ def undo(
             require_ordered_trees(database, storage, data, changed)
         if restore_check is not None:
             restore_check.run()
+        has_collections = snapshot.features.can_edit_pending and _involves_collections(
+            database, snapshot, data, changed
+        )
+        if restore_check is not None and has_collections:
             with _refusing():
                 checks = audit(database, snapshot, _read_pending(snapshot, data, changed))
             CommitPlan({}, checks).send(storage, data)
-        others = vote_undo(database, snapshot, data, changed) if recomputes else storage.tpc_vote(data) or ()
+        if recomputes and has_collections:
+            others = vote_undo(database, snapshot, data, changed)
+        else:
+            others = storage.tpc_vote(data) or ()
         if restore_check is not None:
             restore_check.run()  # the vote now blocks the writers that depend on a reverted declaration
         if not snapshot.features.can_edit_pending:  # some of these storages name the objects only at the vote
@@ -131,6 +139,34 @@ def _undo_members(storage: Any, tid: bytes, data: Any) -> Any:
         return storage.undo(undo_id(tid), data, lambda record: is_index_record(decode_record(storage, record)))
     finally:
         recomputes_entries.reset(token)
+
+
+def _involves_collections(
+    database: DatabaseContext, snapshot: Snapshot, data: Any, oids: Collection[bytes]
+) -> bool:
+    """Return whether the pending or the current record of any object may belong to a collection.
+
+    Only such an undo needs all its records in memory. This check holds one response at a time.
+    """
+    storage = snapshot.storage
+    snapshot.advance(sync=True)
+    pending = (decode_record(storage, storage.get_pending_record(oid, data)) for oid in oids)
+    records = filter(None, chain(pending, _iter_current_records(snapshot, oids)))
+    return any(_may_belong_to_collection(record, database.classes) for record in records)
+
+
+def _iter_current_records(snapshot: Snapshot, oids: Collection[bytes]) -> Iterator[bytes | None]:
+    storage = snapshot.storage
+    if not snapshot.features.has_cluster:
+        return (load_record(snapshot, oid) for oid in oids)
+    reader = SnapshotReader(storage.cluster, storage.lastTransaction())
+    return (decode_record(storage, found.data) for _, found in reader.iter_before(oids, reader.end))
+
+
+def _may_belong_to_collection(record: bytes, classes: ClassResolver) -> bool:
+    if any(may_have_attribute(record, name) for name in INDEX_STATE_ATTRIBUTES):
+        return True
+    return is_index_record(record) or is_collection_record(record, classes)
 
 
 def _read_pending(snapshot: Snapshot, data: Any, oids: Mapping[bytes, bytes]) -> dict[bytes, PendingRecord]:

@@ -1,4 +1,4 @@
-"""Uncached reads of many objects, and of complete transactions, at a fixed snapshot."""
+"""Uncached reads of many objects, and of transactions, at a fixed snapshot."""
 
 from __future__ import annotations
 
@@ -47,15 +47,10 @@ class SnapshotReader:
             self._cluster.read_point()
             return self._cluster.read(Call("size", pb.Size()), self._point, leader_first=True).size.packed
 
-    def load_transaction(self, tid: bytes) -> pb.CommittedTransaction | None:
-        found: pb.CommittedTransaction | None = None
+    def iter_transaction(self, tid: bytes) -> Iterator[pb.CommittedTransaction]:
+        """Yield a transaction in pages, each with some of its records. The first page has the metadata."""
         for page in TransactionReader(self._cluster, self._point, on_pack="raise").pages(tid, tid):
-            for each in page.transactions:
-                if found is None:
-                    found = each
-                else:
-                    found.records.extend(each.records)
-        return found
+            yield from page.transactions
 
     def load_before(self, oids: Iterable[bytes], tid: bytes) -> dict[bytes, ObjectRevision]:
         """Return each object's latest revision before `tid`, which may be a deletion."""

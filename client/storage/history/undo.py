@@ -8,12 +8,12 @@ from __future__ import annotations
 import binascii
 import contextlib
 from base64 import decodebytes, encodebytes
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, MutableMapping, Sequence
 from typing import Any, NamedTuple, Protocol
 
 from persistent.TimeStamp import TimeStamp
 from raftstorage.client.cluster import Call, Cluster
-from raftstorage.client.routing.payload import Record
+from raftstorage.client.routing.payload import Record, SpooledRecords
 from raftstorage.client.zodb import POSException
 from raftstorage.client.zodb.bucket_merge import merging_for_undo
 from raftstorage.client.zodb.pickles import loads
@@ -26,6 +26,8 @@ from .snapshot_reader import ObjectRevision
 
 #: Maximum number of transaction headers per request.
 PAGE_SIZE = 1000
+#: An undo holds about this many bytes of earlier revisions at a time, and spools its records beyond this size.
+MAX_BUFFERED_BYTES = 4 << 20
 Description = dict[str, Any]
 
 
@@ -48,8 +50,8 @@ class UndoReader(Protocol):
     @property
     def end(self) -> bytes: ...
     def last_pack_tid(self) -> bytes: ...
-    def load_transaction(self, tid: bytes) -> pb.CommittedTransaction | None: ...
-    def load_before(self, oids: Iterable[bytes], tid: bytes) -> dict[bytes, ObjectRevision]: ...
+    def iter_transaction(self, tid: bytes) -> Iterator[pb.CommittedTransaction]: ...
+    def iter_before(self, oids: Iterable[bytes], tid: bytes) -> Iterator[tuple[bytes, ObjectRevision]]: ...
     def blob_info(self, oid: bytes, serial: bytes) -> tuple[int, int] | None: ...
 
 
@@ -66,7 +68,8 @@ class Undo:
     """Computes the records that undo transaction `tid`.
 
     `pending` holds the records that the undoing transaction has already stored, and `storage` resolves conflicts.
-    Objects for whose record `leave` returns true are left unchanged.
+    Objects for whose record `leave` returns true are left unchanged. The undone transaction is read in pages, so
+    the memory does not depend on the size of its records.
     """
 
     def __init__(
@@ -82,43 +85,78 @@ class Undo:
         self._pending = pending
         self._storage = storage
         self._leave = leave
+        self._oids: list[bytes] = []  # in the order of the undone transaction
+        self._records: MutableMapping[bytes, Record] = {}
+        self._record_bytes = 0
+        self._failures: dict[bytes, Exception] = {}
+        self._repeated_deletions: dict[bytes, set[bytes]] = {}  # by the tid of a later transaction
 
-    def build_records(self) -> list[Record]:
-        """Return the records to store. Raises UndoError if the transaction cannot be undone."""
-        undone = self._load_undone_records()
-        oids = [record.oid for record in undone]
-        earlier = self._reader.load_before(oids, self._tid)
-        undone = [each for each in undone if not self._leave(each.data or earlier[each.oid].data or b"")]
-        current = self._reader.load_before([oid for oid in oids if oid not in self._pending], self._reader.end)
-        made: list[Record] = []
-        failures: list[tuple[bytes, Exception]] = []
-        for record in undone:
-            pending = self._pending.get(record.oid)
-            if pending is None:
-                found = current[record.oid]
-                state = _CurrentState(found.serial, found.data, found.serial)
-            else:
-                data = None if pending.no_data else pending.data
-                blob = pending.blob.same_as if pending.blob is not None else None
-                state = _CurrentState(pending.base_serial, data, None, pending.data_tid, blob)
-            try:
-                made.append(self._build_record(record, earlier[record.oid], state))
-            except POSException.UndoError as error:
-                failures.append((record.oid, error))
-        self._raise_if_packed("non-undoable transaction")  # check last: packed data looks as if it never existed
-        if failures:
-            raise POSException.MultipleUndoErrors(failures)
-        return made
+    def build_records(self) -> Iterator[Record]:
+        """Yield the records to store. Raises UndoError, before the first record, if the undo is impossible."""
+        try:
+            for page in self._iter_undone_pages():
+                self._add_page(page)
+            self._raise_if_packed(
+                "non-undoable transaction"
+            )  # check last: packed data seems never to have existed
+            if self._failures:
+                failures = [(oid, self._failures[oid]) for oid in self._oids if oid in self._failures]
+                raise POSException.MultipleUndoErrors(failures)
+            yield from (self._records[oid] for oid in self._oids if oid in self._records)
+        finally:
+            if isinstance(self._records, SpooledRecords):
+                self._records.close()
 
-    def _load_undone_records(self) -> list[pb.StoredRecord]:
-        transaction = self._reader.load_transaction(self._tid)
-        if transaction is None:
+    def _iter_undone_pages(self) -> Iterator[Sequence[pb.StoredRecord]]:
+        is_found = False
+        for page in self._reader.iter_transaction(self._tid):
+            if not is_found and page.status not in (b"", b" "):
+                self._raise_if_packed("non-undoable transaction")
+                raise POSException.UndoError("non-undoable transaction")
+            is_found = True
+            yield page.records
+        if not is_found:
             self._raise_if_packed("Invalid transaction id")
             raise POSException.UndoError("Invalid transaction id")
-        if transaction.status not in (b"", b" "):
-            self._raise_if_packed("non-undoable transaction")
-            raise POSException.UndoError("non-undoable transaction")
-        return list(transaction.records)
+
+    def _add_page(self, page: Sequence[pb.StoredRecord]) -> None:
+        """Undo the records of one page, in batches, because their earlier revisions may be much larger."""
+        undone = {record.oid: record for record in page}
+        self._oids.extend(undone)
+        batch: dict[bytes, ObjectRevision] = {}
+        batch_bytes = 0
+        for oid, earlier in self._reader.iter_before(undone, self._tid):
+            if not self._leave(undone[oid].data or earlier.data or b""):
+                batch[oid] = earlier
+                batch_bytes += len(earlier.data or b"")
+            if batch_bytes > MAX_BUFFERED_BYTES:
+                self._add_batch(undone, batch)
+                batch = {}
+                batch_bytes = 0
+        self._add_batch(undone, batch)
+
+    def _add_batch(self, undone: Mapping[bytes, pb.StoredRecord], earlier: Mapping[bytes, ObjectRevision]) -> None:
+        for oid, state in self._iter_current_states(earlier.keys()):
+            try:
+                self._add_record(self._build_record(undone[oid], earlier[oid], state))
+            except POSException.UndoError as error:
+                self._failures[oid] = _without_frames(error)
+
+    def _iter_current_states(self, oids: Collection[bytes]) -> Iterator[tuple[bytes, _CurrentState]]:
+        committed = [oid for oid in oids if oid not in self._pending]
+        for oid, found in self._reader.iter_before(committed, self._reader.end):
+            yield oid, _CurrentState(found.serial, found.data, found.serial)
+        for oid in oids:
+            if (pending := self._pending.get(oid)) is not None:
+                data = None if pending.no_data else pending.data
+                blob = pending.blob.same_as if pending.blob is not None else None
+                yield oid, _CurrentState(pending.base_serial, data, None, pending.data_tid, blob)
+
+    def _add_record(self, record: Record) -> None:
+        self._records[record.oid] = record
+        self._record_bytes += len(record.data)
+        if self._record_bytes > MAX_BUFFERED_BYTES and not isinstance(self._records, SpooledRecords):
+            self._records = SpooledRecords(self._records.values())
 
     def _raise_if_packed(self, what: str) -> None:
         """Raise UndoError if a pack has removed the history needed for the undo.
@@ -163,12 +201,12 @@ class Undo:
 
         This happens when that deletion was undone twice.
         """
-        repeats = state.repeats
-        if state.tid:
-            transaction = self._reader.load_transaction(state.tid)
-            records = () if transaction is None else transaction.records
-            repeats = next((record.data_tid for record in records if record.oid == oid), b"")
-        return repeats == self._tid
+        if not state.tid:
+            return state.repeats == self._tid
+        if state.tid not in self._repeated_deletions:
+            records = (record for page in self._reader.iter_transaction(state.tid) for record in page.records)
+            self._repeated_deletions[state.tid] = {each.oid for each in records if each.data_tid == self._tid}
+        return oid in self._repeated_deletions[state.tid]
 
     def _blob_reference(self, oid: bytes, serial: bytes, data: bytes) -> pb.Blob | None:
         """Return a reference to a revision's blob, or None if the revision has no blob.
@@ -191,6 +229,12 @@ class Undo:
             return True
         whose = state.tid or state.blob
         return self._reader.blob_info(oid, self._tid) == (self._reader.blob_info(oid, whose) if whose else None)
+
+
+def _without_frames(error: Exception) -> Exception:
+    """Return `error` without its traceback and context, whose frames hold the object's records."""
+    error.__context__ = None
+    return error.with_traceback(None)
 
 
 def iter_undoable(cluster: Cluster, last: bytes, wanted: int) -> Iterator[Description]:

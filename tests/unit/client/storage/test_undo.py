@@ -266,14 +266,14 @@ def test_a_pack_overtakes_an_undo(storage: ClientStorage, monkeypatch: pytest.Mo
     """The pack removes the revision to restore. The undo must not conclude that the object was new and delete
     it.
     """
-    oid, before = storage.new_oid(), SnapshotReader.load_before
+    oid, before = storage.new_oid(), SnapshotReader.iter_before
     second = commit(storage, {oid: (commit(storage, {oid: (z64, b"1")}), b"2")})
 
     def packed_first(self: SnapshotReader, oids: Any, tid: bytes) -> Any:
         pack_to(storage, second, gc=False)
         return before(self, oids, tid)
 
-    monkeypatch.setattr(SnapshotReader, "load_before", packed_first)
+    monkeypatch.setattr(SnapshotReader, "iter_before", packed_first)
     with pytest.raises(POSException.UndoError, match="non-undoable"):
         undo(storage, second)
     assert storage.load(oid) == (b"2", second)
