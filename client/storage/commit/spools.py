@@ -1,0 +1,61 @@
+"""Closes the temporary files of large transactions as soon as no commit can need them.
+
+Reference counts are not enough, because an exception that the application keeps refers to its transaction.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Protocol
+
+from raftstorage.client.errors import CommitOutcomeUnknown
+from raftstorage.client.routing.payload import SpooledRecords
+
+
+class SharedSpool:
+    """The spooled records of one transaction, and the number of transactions that may still send them."""
+
+    def __init__(self, records: SpooledRecords) -> None:
+        self.records = records
+        self.users = 1
+
+
+class SpoolUser(Protocol):
+    """The attributes of `ActiveTransaction` that this module maintains."""
+
+    #: The spools that the transaction keeps open.
+    spools: tuple[SharedSpool, ...]
+    #: The votes and commits that are in progress, or that have ended without an outcome.
+    open_sends: int
+
+
+def has_outcome(error: BaseException) -> bool:
+    """Return whether a vote or commit that has raised `error` will never be sent again.
+
+    Resolving CommitOutcomeUnknown resends the records, and the event loop continues an interrupted call.
+    """
+    return isinstance(error, Exception) and not isinstance(error, CommitOutcomeUnknown)
+
+
+def share_spools(participants: Sequence[SpoolUser]) -> None:
+    """Make each participant of a joint commit keep all spools open, because any of them can resend all."""
+    spools = tuple(spool for each in participants for spool in each.spools)
+    for spool in spools:
+        spool.users = len(participants)
+    for each in participants:
+        each.spools = spools
+
+
+def release_spools(transaction: SpoolUser) -> None:
+    """Close the spools that only a transaction that has ended was using.
+
+    If the transaction may still be sent, its spools close when the last reference to its body is dropped.
+    """
+    spools = transaction.spools
+    transaction.spools = ()
+    if transaction.open_sends:
+        return
+    for spool in spools:
+        spool.users -= 1
+        if not spool.users:
+            spool.records.close()
