@@ -111,7 +111,7 @@ def undo(
                 checks = audit(database, snapshot, _read_pending(snapshot, data, changed))
             CommitPlan({}, checks).send(storage, data)
         if recomputes and has_collections:
-            others = vote_undo(database, snapshot, data, changed)
+            others: Collection[bytes] = vote_undo(database, snapshot, data, changed)
         else:
             others = storage.tpc_vote(data) or ()
         if restore_check is not None:

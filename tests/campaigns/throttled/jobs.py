@@ -5,12 +5,15 @@ from __future__ import annotations
 import os
 import random
 import struct
+import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from functools import partial
 
 import transaction
 import ZODB
+from BTrees.Length import Length
 from persistent.mapping import PersistentMapping
 from raftstorage.client import ClientStorage
 from raftstorage.node.replica.log_compaction import CHECK_INTERVAL_SECONDS
@@ -18,6 +21,7 @@ from raftstorage.ops.local import free_ports
 from ZODB.blob import Blob
 from ZODB.Connection import TransactionMetaData
 from ZODB.FileStorage import FileStorage
+from ZODB.tests.StorageTestBase import zodb_pickle
 
 from tests.campaigns.throttled.cluster import VOTERS
 from tests.support.polling import wait_for
@@ -80,16 +84,55 @@ def prepare_images(cluster, db, megabytes):
     return upload
 
 
-def prepare_catalog(cluster, db, megabytes):
-    def commit():
-        with closing(ClientStorage(cluster.addresses)) as storage:
-            storage.tpc_begin(meta := TransactionMetaData())
-            for _ in range(megabytes * 125):
-                storage.store(storage.new_oid(), bytes(8), _create_record(8000), "", meta)
-            storage.tpc_vote(meta)
-            storage.tpc_finish(meta)
+def _commit_records(cluster, megabytes, changes=()):
+    """Commit new records of 8 kB, and the `changes`, each with an oid, its base serial and its data."""
+    with closing(ClientStorage(cluster.addresses)) as storage:
+        storage.tpc_begin(meta := TransactionMetaData())
+        for oid, serial, data in changes:
+            storage.store(oid, serial, data, "", meta)
+        for _ in range(megabytes * 125):
+            storage.store(storage.new_oid(), bytes(8), _create_record(8000), "", meta)
+        storage.tpc_vote(meta)
+        storage.tpc_finish(meta)
 
-    return commit
+
+def prepare_catalog(cluster, db, megabytes):
+    return partial(_commit_records, cluster, megabytes)
+
+
+def prepare_rebuild(cluster, db, megabytes):
+    """Like `catalog`, but the transaction shares a counter with an editor who saves every second."""
+    with db.transaction() as connection:
+        connection.root()["length"] = length = Length()
+    change = length._p_oid, length._p_serial, zodb_pickle(Length(1_000_000))
+
+    def save(editor_db):
+        began = time.monotonic()
+        with editor_db.transaction() as connection:
+            connection.root()["length"].change(1)
+        return time.monotonic() - began
+
+    def edit(editor_db, done):
+        seconds = []
+        while not done.wait(1):
+            seconds.append(save(editor_db))
+        return seconds
+
+    def rebuild():
+        done = threading.Event()
+        with closing(ZODB.DB(ClientStorage(cluster.addresses))) as editor_db, ThreadPoolExecutor(1) as pool:
+            save(editor_db)
+            editor = pool.submit(edit, editor_db, done)
+            try:
+                _commit_records(cluster, megabytes, [change])
+            finally:
+                done.set()
+            seconds = editor.result()
+            with editor_db.transaction() as connection:
+                assert connection.root()["length"]() == 1_000_001 + len(seconds), "a change was lost"
+        print(f"the editor saved {len(seconds)} times, and waited for at most {max(seconds, default=0):.1f} s")
+
+    return rebuild
 
 
 def prepare_import(cluster, db, megabytes):
@@ -141,6 +184,7 @@ JOBS = {
     "video": prepare_video,
     "images": prepare_images,
     "catalog": prepare_catalog,
+    "rebuild": prepare_rebuild,
     "import": prepare_import,
     "pack": prepare_pack,
     "backup": prepare_backup,
