@@ -409,6 +409,8 @@ class _LeaderCall:
         if self._committing and self.attempts.may_have_succeeded(self.attempt):
             return math.inf
         self._space_wait = self._space_wait or SpaceWait(self._space_timeout)
+        if failure.reason == pb.STORAGE_FULL and self._request.parts:
+            self._space_wait.record_refused_parts(self._known_leader[0], len(self._table.voters))
         return self._space_wait.record_rejection(failure, self._clock())
 
     def _start_pause(self, fixed_seconds: float) -> State:

@@ -3,6 +3,10 @@
 A waiting write holds one of the application's few threads, and so delays reads too. The write therefore fails
 early if the leader reports that no other voter could accept it, and if it is known not to have committed. Copies,
 packs and commits with an unknown outcome wait until their own deadlines.
+
+A large transaction can fill a leader's disk itself. That leader then hands over, and has space again once it has
+dropped the transaction. The cluster therefore also counts as full for a transaction that is still refused after
+every voter has had a term as the leader.
 """
 
 from __future__ import annotations
@@ -24,10 +28,20 @@ class SpaceWait:
     def __init__(self, timeout: float) -> None:
         self._timeout = timeout
         self._until = math.inf
+        self._first_term: int | None = None  # in which the parts were refused
+        self._fits_no_voter = False
+
+    def record_refused_parts(self, term: int, voter_count: int) -> None:
+        """Record that a leader had no space for the parts of the write. Call `record_rejection` afterwards."""
+        if self._first_term is None:
+            self._first_term = term
+        leader_count = term - self._first_term + 1
+        self._fits_no_voter = leader_count >= voter_count > 1
 
     def record_rejection(self, failure: pb.Failure, now: float) -> float:
         """Return the longest pause before the next attempt, or 0 if the write must fail now."""
-        self._until = min(self._until, now + self._timeout) if failure.is_cluster_full else math.inf
+        is_full = failure.is_cluster_full or (self._fits_no_voter and failure.reason == pb.STORAGE_FULL)
+        self._until = min(self._until, now + self._timeout) if is_full else math.inf
         return max(0.0, self._until - now)
 
     def record_progress(self) -> None:

@@ -210,14 +210,22 @@ class TransferPolicy:
         return ZoneStatus(node_id=targets[0])
 
     def _choose_for_full_disk(self, seen: Interval, now: float) -> int:
-        """Prefer voters that report space to voters that have reported nothing, and then the longest log."""
+        """Prefer voters with space, then current voters that have not resigned lately, then the longest log.
+
+        A voter that has resigned may have space only because it has dropped the transaction that filled its disk.
+        """
         with_space = [node for node, voter in seen.voters.items() if voter.has_space]
         pause = TRANSFER_RETRY_SECONDS if with_space else BLIND_TRANSFER_RETRY_SECONDS
         candidates = with_space or [node for node, voter in seen.voters.items() if voter.has_space is None]
         if not candidates or now - self._last_full_transfer < pause:
             return 0
         self._last_full_transfer = now
-        return max(candidates, key=lambda node: (seen.voters[node].match_index, -node))
+
+        def rank(node: int) -> tuple[bool, int, int]:
+            voter = seen.voters[node]
+            return voter.is_current and not self.pauses.remaining_seconds(node, now), voter.match_index, -node
+
+        return max(candidates, key=rank)
 
     def _choose_for_corruption(self, seen: Interval, now: float) -> int:
         """Prefer voters that have not resigned lately, and then voters that would not hand over for their zone."""

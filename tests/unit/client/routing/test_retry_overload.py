@@ -13,6 +13,7 @@ import transaction as transactions
 import ZODB.POSException as E
 from raftstorage import client as rc
 from raftstorage.client import errors
+from raftstorage.client.routing.payload import NO_PARTS, Parts
 from raftstorage.client.routing.retry import Call, Response, Signal, StreamLost, retry_after_seconds
 from raftstorage.client.storage.errors import StorageBusy, StorageFull, failure_to_error
 from raftstorage.proto import storage_pb2 as pb
@@ -354,3 +355,28 @@ def test_the_rejection_reason_is_reported_even_if_the_leader_is_gone(
     monkeypatch.setattr(storage.cluster, "read_point", unless_refused)
     with pytest.raises(rc.StorageFull):
         storage.copyTransactionsFrom(other)
+
+
+@pytest.mark.parametrize(
+    ("handovers", "parts", "space_timeout", "seconds"),
+    [
+        (9, Parts((), [0]), 0.0, 3),  # three attempts of a second
+        (1, Parts((), [0]), 0.0, 5),  # the third voter may have room
+        (9, NO_PARTS, 0.0, 5),  # a small write has not filled the disks itself
+        (9, Parts((), [0]), math.inf, 5),
+    ],
+)
+def test_a_large_write_fails_once_every_voter_has_had_a_term(handovers, parts, space_timeout, seconds) -> None:
+    world = FlowDriver()
+    world.table.voters = frozenset({1, 2, 3})
+    begun = world.now
+    send = world.start(world.lead(Call("commit", pb.Commit(), parts), space_timeout=space_timeout))
+    with pytest.raises(errors.StorageFull):
+        for attempt in range(1, 10):
+            world.tell(Response(send.address, retry_later(pb.STORAGE_FULL, 100), send.attempt))
+            world.now += 1
+            if attempt <= handovers:
+                leader = attempt % 3
+                world.table.update_leader(pb.Leader(term=1 + attempt, node_id=1 + leader, address="abc"[leader]))
+            send = world.tell(Signal.TOPOLOGY_CHANGED) or world.wake_until_sent()
+    assert world.now - begun == pytest.approx(seconds, abs=0.1)

@@ -218,3 +218,14 @@ def report(wait: float = 0.0, zone: str = "a", leader_zone: str = "a", *, is_ful
 def test_voters_that_would_hand_over_are_the_last_successors(statuses: list[PeerStatus], order: list[int]) -> None:
     penalties = assign_penalties(dict(enumerate(statuses, 1)))
     assert sorted(penalties, key=penalties.__getitem__) == order
+
+
+@pytest.mark.parametrize(
+    ("resigned", "lagging", "target"), [([], [], 3), ([3], [], 2), ([2, 3], [], 3), ([3], [2], 3)]
+)
+def test_a_full_leader_prefers_a_current_voter_that_has_not_had_its_turn(resigned, lagging, target) -> None:
+    policy, interval = TransferPolicy(1, ZoneSettings()), full(True, True)
+    policy.pauses.merge({node: ZonePause(term=1, number=1, seconds=60) for node in resigned}, 0)
+    for node in lagging:
+        interval = change(interval, node, is_current=False)
+    assert policy.decide(interval, 2, 1) == (target, Reason.FULL_DISK)

@@ -14,6 +14,7 @@ import queue
 import threading
 
 import pytest
+from raftstorage.node.datadir.disk_space import SpaceLevel
 from raftstorage.node.engine.types import EngineWriteError
 from raftstorage.node.raft.types import Role
 from raftstorage.node.service.settings import ServiceSettings
@@ -260,3 +261,19 @@ async def test_a_thread_deletes_the_spool(tmp_path, disk, monkeypatch, end):
         else:
             env.driver.become(Role.FOLLOWER, 2)
         assert await closed.get() is not threading.current_thread()
+
+
+@pytest.mark.parametrize(
+    ("level", "reason"),
+    [(SpaceLevel.AMPLE, pb.NOT_LEADER), (SpaceLevel.QUORUM_LOW, pb.NOT_LEADER), (SpaceLevel.LOW, pb.STORAGE_FULL)],
+)
+@run
+async def test_a_leader_that_hands_over_with_a_full_disk_names_the_disk(tmp_path, level, reason):
+    async with start_leader(tmp_path, syncs_spools=False) as env:
+        client = await connect(env)
+        await send_large(client, A)
+        await client.ask(ping=pb.Ping())
+        env.space_level = level
+        env.driver.become(Role.FOLLOWER, 2)
+        part = pb.Part(transaction_id=A, number=PARTS_TO_FIRST_SYNC, transaction=b"")
+        assert (await client.ask(part=part)).failure.reason == reason
