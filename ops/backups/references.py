@@ -18,7 +18,7 @@ from raftstorage.client.backup.external_sort import ExternalSorter
 from raftstorage.client.backup.manifest import SegmentInfo
 from raftstorage.client.backup.segment import Item, Revision, TransactionHeader
 from raftstorage.ops.output.progress import count_items
-from raftstorage.proto.records import references
+from raftstorage.proto.records import may_have_references, references
 from raftstorage.proto.util.files import Spool
 
 #: References are written to the temporary file in batches of this size.
@@ -78,6 +78,8 @@ class ReferenceGraph:
 
     def _write_references(self, data: bytes) -> int:
         """Append a record's references to the file, and return the slot of its object."""
+        if not may_have_references(data):  # this saves a quarter of the time for a Plone site's references
+            return _NO_REFERENCES
         try:
             found = set(references(data))
         except ValueError:  # the record is not a plain pickle: a client may encrypt its records

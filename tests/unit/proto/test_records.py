@@ -13,7 +13,7 @@ from typing import Any
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from raftstorage.proto.records import OPCODES_PER_STEP, references, scan
+from raftstorage.proto.records import OPCODES_PER_STEP, may_have_references, references, scan
 from ZODB.serialize import referencesf
 from zodbpickle import pickle as zodbpickle
 
@@ -33,6 +33,8 @@ def test_references_match_zodb_for_real_records() -> None:
     assert len(records) > 500
     for record in records:
         assert references(record) == referencesf(record)
+        assert may_have_references(record) or not referencesf(record)
+    assert not all(map(may_have_references, records))
     assert sum(len(references(record)) for record in records) > 1000
 
 
@@ -54,6 +56,7 @@ def test_records_of_early_zodb_versions() -> None:
     for record in (old % (oid, oid), lines):
         assert references(record) == referencesf(record) == [oid, oid]
     assert references(b"N.Pabcdefgh\n.") == referencesf(b"N.Pabcdefgh\n.") == [b"abcdefgh"]
+    assert may_have_references(b"N.Pabcdefgh\n.")
     assert references(old % (b"\xff" * 8, oid)) == [b"\xff" * 8, oid]  # noload does not treat this as text
 
 
