@@ -124,7 +124,9 @@ class ClusterEndpoint(ClientEndpoint):
     def _read_transactions(self, start: bytes, stop: bytes | None, *, with_blobs: bool) -> Iterator[Any]:
         last = self.last_tid() if stop is None else min(stop, self.last_tid())
         # A copy that a pack has overtaken reads on to `consistent_tid`.
-        reader = TransactionReader(self.storage.cluster, last, on_pack="continue", with_small_blobs=with_blobs)
+        reader = TransactionReader(
+            self.storage.cluster, last, on_pack="continue", with_small_blobs=with_blobs, reads_ahead=with_blobs
+        )
         return reader.transactions(start, last)
 
     def blob_of(self, record: Any) -> Any:

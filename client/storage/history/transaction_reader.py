@@ -9,12 +9,15 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
+from copy import copy
 from functools import partial
 from typing import Any, Literal, NamedTuple, TypeAlias
 
 import zope.interface
 from raftstorage.client.cluster import Call, Cluster
 from raftstorage.client.cluster.calls.blobs import crc32c
+from raftstorage.client.cluster.loop import Waiter
 from raftstorage.client.errors import ClusterError, RequestRefused
 from raftstorage.client.zodb import DataRecord, POSException, TransactionRecord, interfaces
 from raftstorage.proto import PIECES_LEVEL
@@ -37,6 +40,13 @@ class GapAhead(NamedTuple):
 Event: TypeAlias = "TransactionRecord | pb.PackEvent | GapAhead | bytes"
 
 
+class _PageAhead(NamedTuple):
+    """A request that was sent before its page was needed. The response is None if the request has failed."""
+
+    request: pb.ReadTransactions
+    response: Waiter[pb.Event | None]
+
+
 class _StoredRecord(DataRecord):
     """A record of a committed transaction.
 
@@ -44,10 +54,16 @@ class _StoredRecord(DataRecord):
     included it, and is empty otherwise.
     """
 
+    blob: pb.Blob | None = None
+    blob_data = b""
+
     def __init__(self, tid: bytes, record: pb.StoredRecord) -> None:
-        super().__init__(record.oid, tid, None if record.no_data else record.data, record.data_tid or None)
-        self.blob = record.blob if record.HasField("blob") else None
-        self.blob_data = b"" if self.blob is None else record.blob_data
+        super().__init__(
+            record.oid, tid, record.data or (None if record.no_data else b""), record.data_tid or None
+        )
+        if record.HasField("blob"):
+            self.blob = record.blob
+            self.blob_data = record.blob_data
 
 
 @zope.interface.implementer(interfaces.IStorageTransactionInformation)
@@ -68,7 +84,7 @@ class CommittedTransaction(TransactionRecord):
 
     def __iter__(self) -> Iterator[Any]:
         """Yield the records. They are created again for each iteration, because HexStorage modifies them."""
-        for record in self._records:
+        for record in self._records[:]:  # iterating over a list is faster than over a repeated field
             yield _StoredRecord(self.tid, record)
         for page in self._rest():
             for more in page.transactions:
@@ -86,6 +102,8 @@ class TransactionReader:
             reader returns what is left, and a caller that makes a copy must read on to the tid of the pack.
         known_pack: Packs up to this tid do not count as overtaking. None means the pack that the first page finds.
         with_small_blobs: Ask for `blob_data` in the records. The caller downloads the blobs that come without it.
+        reads_ahead: Request the next page while the caller works on the current page. This costs a page of memory,
+            and has no effect on reads of pack events.
     """
 
     def __init__(
@@ -96,12 +114,15 @@ class TransactionReader:
         on_pack: Literal["raise", "continue"],
         known_pack: bytes | None = None,
         with_small_blobs: bool = False,
+        reads_ahead: bool = False,
     ) -> None:
         self._cluster = cluster
         self._at_least = at_least
         self._on_pack = on_pack
         self._known_pack = known_pack
         self._with_small_blobs = with_small_blobs
+        self._reads_ahead = reads_ahead
+        self._ahead: _PageAhead | None = None
 
     def pages(
         self,
@@ -202,19 +223,43 @@ class TransactionReader:
                 request.packs_after, read = page.packs[-1].number, max(read, page.packs[-1].after)
             request.start, request.position = page.next or next_tid(read), page.position
 
+    def _request_page(self, request: pb.ReadTransactions) -> pb.Transactions:
+        """Return the response to `request`, which may have been sent ahead."""
+        event = None
+        if self._ahead is not None and self._ahead.request == request:
+            response, self._ahead = self._ahead.response, None
+            with suppress(TimeoutError):
+                event = response.wait(self._cluster.wait_timeout)
+        if event is None or not event.HasField("transactions"):
+            event = self._cluster.read(Call("read_transactions", request), self._at_least)
+        return event.transactions
+
+    def _read_ahead(self, request: pb.ReadTransactions, page: pb.Transactions) -> None:
+        """Send the request that will probably follow `request`, whose response is `page`."""
+        if not (page.more and page.transactions) or page.transactions[-1].tid >= request.stop:
+            return
+        following = copy(request)
+        following.start = next_tid(page.transactions[-1].tid)
+        following.position = 0
+        self._ahead = _PageAhead(following, Waiter())
+        call = Call("read_transactions", copy(following))
+        self._cluster.read_async(call, self._at_least, self._ahead.response.set_result, yields=True)
+
     def _fetch_page(self, selection: pb.ReadTransactions) -> pb.Transactions:
-        cluster, at_least = self._cluster, self._at_least
-        request = pb.ReadTransactions(max_bytes=PAGE_BYTES, at_least=at_least, leaves_large=True)
+        cluster = self._cluster
+        request = pb.ReadTransactions(max_bytes=PAGE_BYTES, at_least=self._at_least, leaves_large=True)
         request.MergeFrom(selection)
         # Split transactions only if all nodes support it: an older node would restart a transaction from its
         # beginning.
         request.in_pieces = cluster.limits.level >= PIECES_LEVEL
         with zodb_errors():
-            page = cluster.read(Call("read_transactions", request), at_least).transactions
+            page = self._request_page(request)
+            if self._reads_ahead and not request.HasField("packs_after"):
+                self._read_ahead(request, page)
             records = ((each, each, of.tid) for of in page.transactions for each in of.records)
             if not fill_large_records(cluster, records):
                 request.leaves_large = False
-                page = cluster.read(Call("read_transactions", request), at_least).transactions
+                page = self._request_page(request)
         if page.blob_bytes:
             cluster.metrics.count_blob_bytes("received", page.blob_bytes)
             _verify_blob_data(page)

@@ -1,4 +1,7 @@
-"""Reads return the same data wherever their time slices end. The oracle is the same read without a deadline."""
+"""Reads return the same data wherever their time slices end, and on the fast path.
+
+The oracle is the same read without a deadline, or on the general path.
+"""
 
 from __future__ import annotations
 
@@ -6,6 +9,7 @@ import random
 from itertools import islice
 
 import pytest
+from raftstorage.node.engine.reads import reader
 from raftstorage.node.engine.types import append_page
 from raftstorage.node.service.reads import handlers
 from raftstorage.proto import storage_pb2 as pb
@@ -67,6 +71,46 @@ def test_time_changes_no_read(request, monkeypatch, spent_share, page_seconds):
                 patch.setattr(handlers, "MAX_PAGE_SECONDS", page_seconds)
                 assert read_everything(engine, seed) == expected
     assert expected[0]
+
+
+def read_pages(engine, max_bytes):
+    """Return each page of the engine's reader, with the position that follows it."""
+    pages, position = [], (bytes(8), 0)
+    while position is not None:
+        page, position = engine.reader.transactions(position[0], None, max_bytes, position[1], max_data_bytes=500)
+        pages.append((page, position))
+    return pages
+
+
+def restore_plain_records(rng, engine):
+    """Return a command that commits plain records, because few of the generated transactions have only those."""
+    tid = next_tid(engine.last_tid)
+    oids = rng.sample(range(100), rng.choice([1, 3, 8, 9, 20]))
+    records = [pb.NewRecord(oid=p64(oid), data=rng.randbytes(rng.choice([0, 10, 100]))) for oid in oids]
+    body = pb.Transaction(tid=tid, records=records, description=b"plain").SerializeToString()
+    return pb.Command(commit=pb.CommitCommand(transaction_id=rng.randbytes(16), tid=tid, transaction=body))
+
+
+@pytest.mark.parametrize("max_items", [10, 1000])
+def test_the_fast_path_changes_no_page(request, monkeypatch, max_items):
+    """The oracle is the general path, which reads each record on its own."""
+    rng, engine = random.Random(request.config.getoption("--seed")), MemoryEngine()
+    monkeypatch.setattr(reader, "MAX_PAGE_ITEMS", max_items)
+    fill, filled = engine.reader._fill_plain_records, []
+    commands = generate_commands(rng, engine)
+    for index in range(1, 121):
+        command = restore_plain_records(rng, engine) if rng.random() < 0.25 else next(commands)
+        engine.databases.apply([entry(index, command.SerializeToString())])
+        engine.packs.pack_step(20)
+        if index % 10 == 0:
+            max_bytes = rng.choice([1, 100, 300, 3000, 1 << 20])
+            engine.state.time_budget.deadline = rng.choice([None, -1])
+            engine.reader._fill_plain_records = lambda *_: 0
+            expected = read_pages(engine, max_bytes)
+            engine.reader._fill_plain_records = lambda *given: filled.append(fill(*given)) or filled[-1]
+            assert read_pages(engine, max_bytes) == expected
+            engine.state.time_budget.deadline = None
+    assert any(filled) and not all(filled)
 
 
 @pytest.mark.parametrize(
