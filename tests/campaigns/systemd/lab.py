@@ -21,6 +21,7 @@ import psutil
 
 from tests.campaigns.hosts.network import Hosts, enter_network
 from tests.campaigns.systemd.cache import PLONE_VERSIONS
+from tests.campaigns.systemd.limits import Limits, find_memory_hierarchy
 from tests.campaigns.systemd.machines import ALL_NODES, Machines, require
 from tests.campaigns.systemd.manual import PRODUCTION, ROOT
 from tests.campaigns.systemd.site import LOGIN
@@ -39,6 +40,7 @@ class Lab(Machines):
     """The machines. Each has the `checkouts` in its root's home directory.
 
     Either the admin machine has a bucket, or it shares `/mnt/raftstorage` and `/mnt/backups` with the nodes.
+    `limits` apply to each node's machine.
     """
 
     timeout_seconds, poll_seconds = 1200.0, 3.0
@@ -46,13 +48,21 @@ class Lab(Machines):
     timing_options = "tick-ms = 200\nelection-ticks = 15\n"
 
     def __init__(
-        self, directory: Path, root: Path, wheels: Path, checkouts: Mapping[str, Path], *, has_bucket: bool
+        self,
+        directory: Path,
+        root: Path,
+        wheels: Path,
+        checkouts: Mapping[str, Path],
+        *,
+        has_bucket: bool,
+        limits: Limits | None = None,
     ) -> None:
         super().__init__(directory)
         self.checkouts = checkouts
         self.has_bucket = has_bucket
         self.hosts = Hosts([*CONTAINERS, ADMIN], directory)
         self._root, self._wheels = root, wheels
+        self._limits = limits
         self._cgroups: dict[str, list[Path]] = {}
 
     def start(self) -> None:
@@ -141,7 +151,12 @@ class Lab(Machines):
             (disk / each).mkdir()
         cgroup = own_name()
         self._cgroups[name] = [each / cgroup for each in _HIERARCHIES if (each / "cgroup.procs").exists()]
+        limits = None if name == SITE else self._limits
+        memory_cgroup = find_memory_hierarchy() / cgroup
+        if limits and memory_cgroup not in self._cgroups[name]:
+            self._cgroups[name].append(memory_cgroup)
         script = "".join(f"mkdir {each}; echo $$ > {each}/cgroup.procs\n" for each in self._cgroups[name])
+        script += limits.format_commands(memory_cgroup) if limits else ""
         shared = ["home"] if name == SITE else [] if self.has_bucket else ["mnt/raftstorage", "mnt/backups"]
         script += f"""
             mount -t overlay -o lowerdir={self._root},upperdir=upper,workdir=work overlay merged
@@ -149,6 +164,7 @@ class Lab(Machines):
             exec systemd-nspawn --quiet --boot --directory=merged --machine={name} --register=no --keep-unit \\
                 --network-namespace-path={self.hosts.locate_namespace(name)} --resolv-conf=off --timezone=off \\
                 --link-journal=no --console=read-only --bind-ro={self._wheels}:/wheels \\
+                {limits.format_bind_options(disk) if limits else ""} \\
                 {" ".join(f"--bind={self.directory}/{each}:/{each}" for each in shared)}
         """
         with (self.directory / f"{name}.log").open("a") as log:

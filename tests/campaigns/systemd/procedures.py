@@ -42,13 +42,13 @@ def run_on_zeo_server(site: Site, commands: str) -> None:
     site.run(f"{install.splitlines()[-1]}\n{old}{commands}")
 
 
-def deploy(machines: Machines, *, with_upkeep: bool) -> None:
+def deploy(machines: Machines, *, with_upkeep: bool, further_options: str = "") -> None:
     """Configure and start the cluster on installed machines."""
     (options,) = read_blocks(PRODUCTION, "Configure the cluster", "toml")
     share, certificates = read_blocks(PRODUCTION, "Configure the cluster")
     definitions, start = read_blocks(PRODUCTION, "Start the cluster")
     options = options if with_upkeep else "".join(options.splitlines(keepends=True)[:-4])
-    machines.save("node.toml", choose_backup(machines, options) + machines.timing_options)
+    machines.save("node.toml", choose_backup(machines, options) + machines.timing_options + further_options)
     if machines.store_variables:
         machines.save("store.env", "".join(f"{name}={text}\n" for name, text in machines.store_variables.items()))
     else:
