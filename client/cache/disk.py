@@ -108,7 +108,7 @@ class CacheFile:
     def __init__(self, path: Path, lock: FileLock) -> None:
         self._path = path
         self._lock = lock
-        #: The loaded records' epoch, which tells equal tids apart. See `Replicas.describe_epoch`.
+        #: The loaded records' epoch, which tells equal tids apart. See `ClientHistory.describe_epoch`.
         self.epoch = b""
         #: The checksum of the metadata in the file, or None if the next save must write everything.
         self._saved_checksum: int | None = None

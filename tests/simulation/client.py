@@ -472,7 +472,8 @@ class SimClient:
             raise
         tid = event.committed.tid
         self.record_outcome(work, "acknowledged", tid)
-        self.replicas.record_commit(event.committed, address, self._rollback_count)
+        leader = self.replicas.table.replicas.get(address)
+        self.replicas.history.record_commit(event.committed, self._rollback_count, leader)
         await self.deliver_commit(work, tid)
         return tid
 

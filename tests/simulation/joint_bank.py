@@ -274,7 +274,8 @@ class Teller:
             except (ClusterError, Refused) as error:
                 outcome.record_error(position, error)
             else:
-                client.replicas.record_commit(event.committed, address, client.invalidations.rollback_count)
+                leader = client.replicas.table.replicas.get(address)
+                client.replicas.history.record_commit(event.committed, client.invalidations.rollback_count, leader)
                 outcome.record_commit(event.committed.tid)
             if outcome.is_decided:
                 decided.set()

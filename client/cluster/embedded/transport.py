@@ -244,7 +244,7 @@ class LocalReplicas(Replicas):
             self._error_type = None
         if welcome.exclusive and self.local_stream() is None:
             error = self._exclusive_error()
-            if not self._started:
+            if not self.history.is_started:
                 self.fail(error)
             raise error
         self.on_ownership_change(self.is_in_process)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import AbstractContextManager
 from unittest import mock
 
-from raftstorage.client.cluster.streams.replicas import Replicas
+from raftstorage.client.routing.history import ClientHistory
 from raftstorage.node.raft.core import RaftCore
 from raftstorage.node.raft.tracker import PeerProgress
 from raftstorage.node.service.rollback_detection import RollbackDetector
@@ -25,7 +25,7 @@ def checks_no_history_at_a_vote() -> AbstractContextManager[object]:
 
 
 def lets_a_stream_skip_the_last_transaction() -> AbstractContextManager[object]:
-    return mock.patch.multiple(Replicas, _check_stream=lambda *_: None, _check_epoch=lambda *_: None)
+    return mock.patch.multiple(ClientHistory, check_stream=lambda *_: None, contradicts=lambda *_: False)
 
 
 REVERT_MUTANTS = [

@@ -22,6 +22,7 @@ from raftstorage.client.cluster.streams.replicas import Environment, Replicas
 from raftstorage.client.errors import ClusterRolledBack
 from raftstorage.client.routing import reads
 from raftstorage.client.routing.handshake import Reconnect
+from raftstorage.client.routing.history import ClientHistory
 from raftstorage.client.routing.retry import Response
 from raftstorage.node.service.rollback_detection import add_epochs
 from raftstorage.node.service.session import ClientSession
@@ -100,7 +101,7 @@ def test_no_way_to_commit_builds_on_a_discarded_transaction(nodes, prepare, evid
             if pending == ["tid"]:
                 cluster.invalidations.accepted = next_tid(last)
             elif pending:
-                cluster._replicas._seen_epoch = last, b"diverged"
+                cluster._replicas.history._seen_epoch = last, b"diverged"
             pending.clear()
 
         def run_after_taking(name, *arguments):
@@ -326,8 +327,8 @@ def test_after_a_commit_a_stream_must_have_both_last_transactions(client, tids):
 def test_a_commits_epoch_is_known_before_a_stream_reports_it(client, state, expected):
     replicas, connection, queue = client
     included = invalidations([20, 25, 27]).invalidations.SerializeToString()
-    replicas.record_commit(
-        pb.Committed(tid=p64(25), previous=p64(20), invalidations=included, epoch=b"next"), "", 0
+    replicas.history.record_commit(
+        pb.Committed(tid=p64(25), previous=p64(20), invalidations=included, epoch=b"next"), 0, None
     )
     if state != "not delivered":
         queue.last = p64(27 if state.endswith("transaction") else 25)
@@ -337,12 +338,12 @@ def test_a_commits_epoch_is_known_before_a_stream_reports_it(client, state, expe
     elif state == "rolled back":
         replicas._handle_rollback(p64(25), p64(20), has_ids=False)
     hello, described = replicas.hello(), expected and p64(expected[0]) + expected[1]
-    assert hello.epoch_tid + hello.epoch == replicas.describe_epoch(queue.latest) == (described or b"")
+    assert hello.epoch_tid + hello.epoch == replicas.history.describe_epoch(queue.latest) == (described or b"")
 
 
 @pytest.mark.integration
 def test_a_client_that_closes_after_its_commit_knows_the_epoch_of_that_commit(nodes):
-    with Hosting(nodes) as hosting, patch.object(Replicas, "_record_epoch"):  # as if no stream had reported it
+    with Hosting(nodes) as hosting, patch.object(ClientHistory, "record_epoch"):  # as if no stream had reported it
         db = ZODB.DB(storage := hosting.storage())
         write(db, value=1)
         epoch = nodes.nodes[1].driver.engine.epochs.history[-1]

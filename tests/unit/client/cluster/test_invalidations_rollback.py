@@ -305,7 +305,7 @@ def test_new_timeline_id_arrives_with_the_previous_ids() -> None:
             await updates.get()
         renamed = pb.Leader(term=2, node_id=1, address="a:1", history="now", past=["before"])
         replicas.on_event(replicas.connections["a:1"], pb.Event(leader=renamed))
-        assert (replicas.history, list(replicas.limits.leader.past)) == ("now", ["before"])
+        assert (replicas.history.timeline_id, list(replicas.limits.leader.past)) == ("now", ["before"])
         await asyncio.gather(*replicas.stop())
 
     asyncio.run(asyncio.wait_for(run(), 20.0))
@@ -378,7 +378,7 @@ def test_a_pack_past_the_last_seen_tid_needs_a_proof(common: bytes, rollbacks: i
         feed = InvalidationQueue()
         replicas = client_of({"a:1": (stream := FakeNodeStream(1))}, feed)
         replicas.resume(tid_of(20), "")
-        replicas.cluster_id = "id"
+        replicas.history.cluster_id = "id"
         replicas.start()
         replicas.connections["a:1"].after_tid = await stream.requests.get()
         welcome = pb.Welcome(protocol_version=1, cluster_id="id", last_tid=tid_of(30), packed=tid_of(30))
