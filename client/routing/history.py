@@ -149,6 +149,11 @@ class ClientHistory:
         self._received.record_rollback(tid, common)
         self.forget_epochs()  # only now, because a vote that lacks the epoch must fail for the rollback
 
+    @property
+    def rollback_message(self) -> str:
+        """The reason why a transaction from before the latest rollback fails."""
+        return self._received.rollback_message
+
     def can_resolve(self, rollback_count: int) -> bool:
         """Return whether a commit sent at `rollback_count` has failed if this site does not know its id."""
         return rollback_count >= self._first_resolvable_count

@@ -18,7 +18,7 @@ from raftstorage.client.cluster.metrics import Metrics
 from raftstorage.client.cluster.snapshots.invalidations import InvalidationQueue
 from raftstorage.client.cluster.streams.replicas import Environment, Replicas
 from raftstorage.client.errors import ClientDisconnected, CommitOutcomeUnknown, StorageFull
-from raftstorage.client.routing import reads, retry
+from raftstorage.client.routing import commits, reads, retry
 from raftstorage.client.routing.blobs import Chunk, Upload
 from raftstorage.client.routing.leader import leader_flow
 from raftstorage.client.routing.payload import BodyWithBlobs, LargeBody
@@ -452,7 +452,9 @@ class SimClient:
             before_commit()
             self.invalidations.hold(list(work.writes))
             try:
-                commit = self.replicas.commit(
+                commit = commits.commit_flow(
+                    self.replicas.context,
+                    self.invalidations.latest,
                     work.transaction_id,
                     work.body,
                     voted_at,

@@ -8,7 +8,7 @@ from contextlib import suppress
 from typing import NamedTuple
 
 from raftstorage.client.errors import ClientDisconnected, ClusterError, CommitOutcomeUnknown
-from raftstorage.client.routing import reads
+from raftstorage.client.routing import commits, reads
 from raftstorage.client.routing.joint import JointOutcome
 from raftstorage.client.routing.payload import LargeBody
 from raftstorage.client.routing.retry import Call
@@ -268,7 +268,15 @@ class Teller:
         async def send(position: int, client: SimClient, work: Transaction) -> None:
             await asyncio.sleep(delays[position])
             timeout = self.clients[0].commit_timeout
-            flow = client.replicas.commit(work.transaction_id, work.body, voters[position], timeout, joint=joint)
+            flow = commits.commit_flow(
+                client.replicas.context,
+                client.invalidations.latest,
+                work.transaction_id,
+                work.body,
+                voters[position],
+                timeout,
+                joint=joint,
+            )
             try:
                 event, address = await client.run_flow(flow)
             except (ClusterError, Refused) as error:

@@ -15,6 +15,7 @@ from typing import Any
 from prometheus_client import CollectorRegistry
 from raftstorage.client import ClientStorage
 from raftstorage.client.cluster.loop import shared_loop
+from raftstorage.client.routing import commits
 from raftstorage.proto import storage_pb2 as pb
 from ZODB.utils import p64
 
@@ -82,10 +83,12 @@ class Load:
         first = self._oids[self._turn]
         oids = map(p64, range(first, first + self._oids.step))
         body = self._first + self._between.join(oids) + self._last
-        replicas = self.storages[self._turn % len(self.storages)].cluster._replicas
+        cluster = self.storages[self._turn % len(self.storages)].cluster
         self._turn += 1
         self._in_flight += 1
-        replicas.launch(replicas.commit(secrets.token_bytes(16), body, "", timeout), CommitResult(self, first))
+        known = cluster.invalidations.latest
+        flow = commits.commit_flow(cluster.context, known, secrets.token_bytes(16), body, "", timeout)
+        cluster._replicas.launch(flow, CommitResult(self, first))
 
     def record_outcome(self, name: int, what: str) -> None:
         self._outcomes[what].append(name)

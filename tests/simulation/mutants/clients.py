@@ -9,8 +9,7 @@ from unittest import mock
 
 from raftstorage.client.cache.memory import RecordCache
 from raftstorage.client.cluster.snapshots.invalidations import InvalidationQueue
-from raftstorage.client.cluster.streams.replicas import Replicas
-from raftstorage.client.routing import leader, reads, retry
+from raftstorage.client.routing import commits, leader, reads, retry
 from raftstorage.proto import storage_pb2 as pb
 
 
@@ -25,12 +24,18 @@ def treats_a_timeout_as_a_rejection() -> AbstractContextManager[object]:
 
 
 def retries_with_another_transaction_id() -> AbstractContextManager[object]:
-    original = Replicas.commit
+    original = commits.commit_flow
 
     def commit(
-        self: Replicas, transaction_id: bytes, body: bytes, voted_at: str, timeout: float, **more: Any
+        context: retry.Context,
+        known: bytes,
+        transaction_id: bytes,
+        body: bytes,
+        voted_at: str,
+        timeout: float,
+        **more: Any,
     ) -> retry.Flow:
-        flow = original(self, transaction_id, body, voted_at, timeout, **more)
+        flow = original(context, known, transaction_id, body, voted_at, timeout, **more)
         result: Any = None
         attempts = 0
         while True:
@@ -47,7 +52,7 @@ def retries_with_another_transaction_id() -> AbstractContextManager[object]:
                     step = step._replace(send=step.send._replace(call=call))
             result = yield step
 
-    return mock.patch.object(Replicas, "commit", commit)
+    return mock.patch.object(commits, "commit_flow", commit)
 
 
 def reads_anywhere() -> AbstractContextManager[object]:

@@ -12,6 +12,7 @@ from prometheus_client import CollectorRegistry
 from raftstorage.client import ClientStorage, errors
 from raftstorage.client.cluster.loop import run_in_loop
 from raftstorage.client.cluster.streams.session import Connection, dial
+from raftstorage.client.routing import commits
 from raftstorage.client.routing.balancer import ReplicaTable
 from raftstorage.client.routing.retry import Call, FlowInput, Response, Signal, StreamLost
 from raftstorage.proto import storage_pb2 as pb
@@ -174,7 +175,9 @@ def test_commit_blocked_by_flow_control_is_never_executed(
             record = pb.NewRecord(oid=p64(number), data=random.Random(number).randbytes(MIB))
             identity = bytes([number]) * 16
             body = pb.Transaction(records=[record]).SerializeToString()
-            flows[identity] = storage.cluster.start(storage.cluster._replicas.commit(identity, body, "", 1.0))
+            cluster = storage.cluster
+            flow = commits.commit_flow(cluster.context, cluster.invalidations.latest, identity, body, "", 1.0)
+            flows[identity] = cluster.start(flow)
         for identity, response in flows.items():
             with pytest.raises((errors.ClientDisconnected, errors.CommitOutcomeUnknown)) as caught:
                 response.wait(60)

@@ -24,6 +24,7 @@ from raftstorage.client import (
 )
 from raftstorage.client import open as open_database
 from raftstorage.client.cluster import embedded_cluster as embedded
+from raftstorage.client.routing import commits
 from raftstorage.node.datadir.identity import describe_process, find_lock_holder
 from raftstorage.node.embedded import ownership
 from raftstorage.node.embedded.node import DEFAULT_LIMITS
@@ -125,11 +126,11 @@ def test_a_commit_to_an_unresponsive_owner_waits_for_one_timeout_only(
         with open_database(db_address, commit_timeout=1) as db:
             cluster, given = db.storage.cluster, []
             wait_for(lambda: db.run(lambda connection: None) or cluster._direct._idle, "a direct stream")
-            flow = cluster._replicas.commit
+            flow = commits.commit_flow
             monkeypatch.setattr(
-                cluster._replicas,
-                "commit",
-                lambda *call, **options: given.append(call[3]) or flow(*call, **options),
+                commits,
+                "commit_flow",
+                lambda *call, **options: given.append(call[5]) or flow(*call, **options),
             )
             with pytest.raises(CommitOutcomeUnknown), db.transaction() as connection:
                 connection.root["n"].n += 1

@@ -1,0 +1,89 @@
+"""The flows that commit a transaction, look up a commit's outcome, and wait for a feature level that it needs."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from functools import partial
+
+from raftstorage.client.errors import ClientDisconnected, ClusterRolledBack, CommitLostInFailover
+from raftstorage.proto import storage_pb2 as pb
+
+from .history import ClientHistory
+from .leader import leader_flow
+from .payload import Body, LargeBody, body_size
+from .retry import Call, Context, Flow, Step, commit_call
+
+
+def commit_flow(
+    context: Context,
+    known: bytes,
+    transaction_id: bytes,
+    body: Body,
+    voted_at: str,
+    timeout: float,
+    trace: str = "",
+    *,
+    joint: pb.Joint | None = None,
+    defers: bool = False,
+    ticket: int = 0,
+    space_timeout: float = math.inf,
+) -> Flow:
+    """Return a flow that commits exactly once.
+
+    `known` is the latest tid that the client has received. `voted_at` is the leader that holds the vote, or "" if
+    there is none. See `Finish.defers` for `defers`. Only the first request of a one-phase commit carries
+    `ticket`: see `Commit.ticket`.
+    """
+    whole = partial(commit_call, transaction_id, body, trace, known, joint=joint, defers=defers)
+    if voted_at:
+        finish = pb.Finish(transaction_id=transaction_id, trace=trace, known=known, joint=joint, defers=defers)
+        call = Call("finish", finish, size=body_size(body))
+        if isinstance(body, LargeBody):  # the whole transaction may have to be sent again
+            timeout += body.parts.extra_timeout
+    else:
+        call = whole()
+        call.message.ticket = ticket
+    return leader_flow(
+        context,
+        call,
+        timeout,
+        make_retry=whole if voted_at or ticket else None,
+        start_at=voted_at,
+        committing=True,
+        space_timeout=space_timeout,
+    )
+
+
+def outcome_flow(
+    context: Context, history: ClientHistory, transaction_id: bytes, rollback_count: int, timeout: float
+) -> Flow:
+    """Return a flow that looks up the outcome of a commit from before a rollback.
+
+    The transaction is not sent again, because it may have read discarded data. The flow raises
+    CommitLostInFailover if the commit is proven to be missing, and ClusterRolledBack if it is only not found.
+    """
+    finish = pb.Finish(transaction_id=transaction_id)
+    is_conclusive = history.can_resolve(rollback_count)
+    if not is_conclusive:  # The leader may still hold the vote. A joint commit with no partner cannot succeed.
+        finish.joint.id, finish.joint.participants = transaction_id, 2
+    event = yield from leader_flow(context, Call("finish", finish), timeout)
+    if event.failure.reason == pb.UNKNOWN_VOTE:
+        if not is_conclusive:
+            raise ClusterRolledBack(history.rollback_message)
+        raise CommitLostInFailover("the other site was promoted and does not have this commit")
+    if event.HasField("failure"):
+        raise ClientDisconnected(event.failure.message)
+    return event
+
+
+def level_flow(context: Context, get_level: Callable[[], int], level: int, timeout: float) -> Flow:
+    """Return a flow that waits until all members support feature level `level`.
+
+    `get_level` returns the level that the nodes have reported. The flow reports the level that was reached.
+    """
+    clock = context.clock
+    deadline = clock() + timeout
+    while get_level() < level and (left := deadline - clock()) > 0:
+        yield Step(None, left)
+    return pb.Event(leader=pb.Leader(level=get_level()))
