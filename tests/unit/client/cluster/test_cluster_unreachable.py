@@ -158,7 +158,7 @@ def test_opening_waits_for_a_node_and_briefly_for_the_other_site(monkeypatch, re
     mock_cluster = Mock(_replicas_changed=Mock(wait=wait), run_in_loop=lambda function: function())
     # A loop that does not wait exhausts these answers.
     mock_cluster._replicas.has_connection = (times[-1] >= reached_at for _ in range(10)).__next__
-    mock_cluster._replicas.is_other_site_probed = lambda: times[-1] >= probed_at
+    mock_cluster._replicas.sites.is_other_site_probed = lambda: times[-1] >= probed_at
     with monkeypatch.context() as patch, pytest.raises(ClientDisconnected) if reached_at > 10 else nullcontext():
         patch.setattr(cluster_module, "time", Mock(wraps=time, monotonic=lambda: times[-1]))
         cluster_module.Cluster._wait_for_first_node(mock_cluster, 10.0)
