@@ -1,8 +1,8 @@
 """Decides whether a client can use a node that has answered its Hello. There is no I/O here.
 
-`check_identity` comes first. `compare_timelines` and `is_history_unverifiable` then say whether the client can
-keep what it has read, and `check_invalidations` whether the node's stream continues where the client is. A check
-raises a ClusterError to refuse the node, or `Reconnect` if a new handshake can succeed.
+`ClientHistory.judge_welcome` applies these rules. `check_identity` comes first. `compare_timelines` and
+`is_history_unverifiable` then say whether the client can keep what it has read. A check raises a ClusterError to
+refuse the node, or `Reconnect` if a new handshake can succeed.
 """
 
 from __future__ import annotations
@@ -37,7 +37,6 @@ class ClientState(NamedTuple):
         timeline_id: Empty if the database has no timeline id yet.
         is_started: The client has chosen the tid at which its invalidations start.
         latest: The tid up to which the client has received every transaction.
-        accepted: The same without the client's own commits, so the tid at which a stream must continue.
         gap_end: The end of the latest gap in the client's invalidations.
         other_tids: The latest applied tid of each other connected node.
         unconfirmed_ids: The ids of the other connected nodes that cannot confirm `latest`: they do not have it,
@@ -52,7 +51,6 @@ class ClientState(NamedTuple):
     timeline_id: str
     is_started: bool
     latest: bytes
-    accepted: bytes
     gap_end: bytes
     other_tids: tuple[bytes, ...]
     unconfirmed_ids: tuple[int, ...]
@@ -145,20 +143,10 @@ def _has_outvoted_others(client: ClientState, leader: pb.Leader) -> bool:
 def is_history_unverifiable(client: ClientState, welcome: pb.Welcome) -> bool:
     """Return whether a pack has passed the client's last transaction, and no epoch proves that it survived.
 
-    A client that is only opening with a cache file has no snapshots yet, and the gap clears its cache. Raises
-    Reconnect if the client has received later transactions since its Hello, which the node may be able to verify.
+    A client that is only opening with a cache file has no snapshots yet, and the gap clears its cache.
     """
-    is_unverifiable = (
+    return (
         bool(client.cluster_id and client.after_tid)
         and welcome.common_tid != client.after_tid != Z64
         and max(client.latest, client.gap_end) < welcome.packed <= welcome.last_tid
     )
-    if is_unverifiable and client.after_tid != client.latest:
-        raise Reconnect(f"{client.address} checked a tid that this client has since passed; reconnecting")
-    return is_unverifiable
-
-
-def check_invalidations(client: ClientState, welcome: pb.Welcome) -> None:
-    """Raise Reconnect if the Hello had no tid yet, and the node's stream starts after the client's position."""
-    if client.is_started and not client.after_tid and welcome.last_tid > client.accepted:
-        raise Reconnect(f"the invalidation stream from {client.address} would skip transactions; reconnecting")

@@ -1,20 +1,82 @@
 """What a client has seen of its database's history, and whether a node continues it. There is no I/O here.
 
-docs/internals/history.md explains the ids. `handshake.py` judges a node's Welcome.
+docs/internals/history.md explains the ids. Only a handshake can prove a rollback, because only there does the node
+look up the client's last transaction. Every other check therefore asks for a new handshake. `Replicas` carries out
+the verdicts.
 """
 
 from __future__ import annotations
 
+import enum
 from collections import deque
 from collections.abc import Sequence
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.epochs import MAX_EPOCHS
 from raftstorage.proto.tids import Z64, previous_tid
 
+from . import handshake
 from .balancer import Replica
-from .handshake import Reconnect
+from .handshake import Timeline
+from .retry import new_tuple
+
+
+class Verdict(enum.Enum):
+    """What the client does about something that a node has sent."""
+
+    ACCEPT = "the node continues what the client has seen"
+    RECONNECT = "the client cannot use this session, and repeats the handshake"
+    ROLL_BACK = "the client gives up what it has seen, and continues with this node's history"
+
+
+class Judgement(NamedTuple):
+    """The verdict on a Welcome. If it is ROLL_BACK although `timeline` is not ROLLED_BACK, a pack is the cause."""
+
+    verdict: Verdict
+    timeline: Timeline
+
+
+class Contact(NamedTuple):
+    """A node that has answered a Hello, and the client's other connections. See `handshake.ClientState`."""
+
+    address: str
+    after_tid: bytes
+    others: Sequence[Replica] = ()
+    is_leader_connected: bool = False
+    has_pending_addresses: bool = False
+
+
+class EpochMark(NamedTuple):
+    """A transaction, and the id of its epoch. With these, a node can prove its history even after a pack."""
+
+    tid: bytes
+    epoch_id: bytes
+
+
+NO_MARK = EpochMark(b"", b"")
+
+
+class EpochRange(NamedTuple):
+    """The tids in (low, high] are known to belong to one epoch."""
+
+    epoch_id: bytes
+    low: bytes
+    high: bytes
+
+    @classmethod
+    def from_tid(cls, epoch_id: bytes, tid: bytes) -> EpochRange:
+        """Return the range that has only the transaction `tid`."""
+        return cls(epoch_id, previous_tid(tid), tid)
+
+
+class _CommitEpoch(NamedTuple):
+    """The epoch of the transactions in the response to a commit, from the commit's own to the response's last."""
+
+    epoch_id: bytes
+    first_tid: bytes
+    last_tid: bytes
+    rollback_count: int
 
 
 class ReceivedTransactions(Protocol):
@@ -22,6 +84,7 @@ class ReceivedTransactions(Protocol):
 
     accepted: bytes
     accepted_rollback_count: int
+    gap_end: bytes
     is_rollback_proven: bool
 
     @property
@@ -37,7 +100,8 @@ class ReceivedTransactions(Protocol):
 class ClientHistory:
     """The database that a client has read, and the epochs of the transactions that it has received.
 
-    Use it from the event loop, except for the methods that are thread-safe.
+    Use it from the event loop, except for the methods that are thread-safe. Commits and invalidations build their
+    tuples with `new_tuple`, which saves a call each.
 
     Attributes:
         cluster_id: Empty until the client has accepted a node.
@@ -50,23 +114,91 @@ class ClientHistory:
         self.timeline_id = ""
         self.is_started = False
         self._received = received
+        # The epochs of the received transactions, oldest first.
+        self._ranges: deque[EpochRange] = deque(maxlen=MAX_EPOCHS)
+        # The end of the last range. Once the client has started, its tid is at most `latest`. Other threads read
+        # this mark, so it is replaced as a whole.
+        self._seen = NO_MARK
+        # The epoch of this client's latest commit, which no stream may have reported yet.
+        self._commit_epoch = _CommitEpoch(b"", b"", b"", 0)
         # The first rollback count whose commits have failed if this site does not know their transaction id.
         self._first_resolvable_count = 0
-        # The latest received transaction whose epoch a node has reported, and that epoch's id. With these, a node
-        # can prove that it has this client's history even after a pack. The tid is at most `latest`, once the
-        # client has started. The pair is replaced as a whole, because other threads read it.
-        self._seen_epoch = b"", b""
-        # The epoch in the latest response to a commit, which no stream may have reported yet: its id, the commit's
-        # tid, the response's last tid, and the commit's rollback count.
-        self._commit_epoch = b"", b"", b"", 0
-        # The epochs of the received transactions, oldest first. Each has its id, and its known range (low, high].
-        self._epoch_ranges: deque[tuple[bytes, bytes, bytes]] = deque(maxlen=MAX_EPOCHS)
+
+    # ---- verdicts --------------------------------------------------------------------------------------
+
+    def judge_welcome(self, contact: Contact, welcome: pb.Welcome) -> Judgement:
+        """Return whether the client can keep what it has read, by the rules in `handshake.py`.
+
+        Raises WrongCluster or Reconnect if the client must not use this node at all.
+        """
+        client = self._describe(contact)
+        handshake.check_identity(client, welcome)
+        timeline = handshake.compare_timelines(client, welcome)
+        if timeline is Timeline.ROLLED_BACK:
+            return Judgement(Verdict.ROLL_BACK, timeline)
+        if not handshake.is_history_unverifiable(client, welcome):
+            return Judgement(Verdict.ACCEPT, timeline)
+        if client.after_tid != client.latest:  # the node may be able to verify what has arrived since the Hello
+            return Judgement(Verdict.RECONNECT, timeline)
+        return Judgement(Verdict.ROLL_BACK, timeline)
+
+    def _describe(self, contact: Contact) -> handshake.ClientState:
+        latest = self._received.latest
+        return handshake.ClientState(
+            address=contact.address,
+            after_tid=contact.after_tid,
+            cluster_id=self.cluster_id,
+            timeline_id=self.timeline_id,
+            is_started=self.is_started,
+            latest=latest,
+            gap_end=self._received.gap_end,
+            other_tids=tuple(each.applied_tid for each in contact.others),
+            unconfirmed_ids=tuple(
+                each.node_id
+                for each in contact.others
+                if each.report.is_unconfirmed or not each.report.leader_id or each.applied_tid < latest
+            ),
+            is_leader_connected=contact.is_leader_connected,
+            has_pending_addresses=contact.has_pending_addresses,
+        )
+
+    def judge_stream_start(self, after_tid: bytes, last_tid: bytes) -> Verdict:
+        """Judge a new stream. If the Hello had no `after_tid` yet, the stream starts at the node's `last_tid`."""
+        skips_transactions = self.is_started and not after_tid and last_tid > self._received.accepted
+        return Verdict.RECONNECT if skips_transactions else Verdict.ACCEPT
+
+    def judge_stream(self, stream_tid: bytes, message: pb.Invalidations) -> Verdict:
+        """Judge the message that follows `stream_tid`. It must not pass the client's last transaction without it.
+
+        A stream has no gaps, so either the histories have diverged, or a pack has removed that transaction.
+        """
+        end = message.transactions[-1].tid
+        for tid in self._received.accepted, self._received.latest:
+            if stream_tid < tid < end and all(each.tid != tid for each in message.transactions):
+                return Verdict.RECONNECT
+        return Verdict.ACCEPT
+
+    def judge_epoch(self, reported: EpochRange, checked_tid: bytes = b"") -> Verdict:
+        """Judge an epoch that a node reports, except up to `checked_tid`, which was judged earlier.
+
+        Two histories can have the same tid, but not in the same epoch. A client that is still opening has read
+        nothing, so it gives up the epochs of the other nodes: see `forget_epochs`.
+        """
+        if reported.epoch_id == self._seen.epoch_id:
+            return Verdict.ACCEPT
+        low = max(reported.low, checked_tid)
+        for known in self._ranges:
+            if known.epoch_id != reported.epoch_id and max(low, known.low) < min(reported.high, known.high):
+                return Verdict.RECONNECT if self.is_started else Verdict.ROLL_BACK
+        return Verdict.ACCEPT
+
+    # ---- recording what the client has seen ------------------------------------------------------------
 
     def begin(self, tid: bytes) -> None:
         """Start the invalidations after `tid`."""
         self._received.accepted = tid
         self.is_started = True
-        if self._seen_epoch[0] > tid:  # it came from a node that the client does not follow
+        if self._seen.tid > tid:  # it came from a node that the client does not follow
             self.forget_epochs()
 
     def resume(self, tid: bytes, timeline_id: str, epoch: bytes) -> None:
@@ -74,69 +206,40 @@ class ClientHistory:
         self._received.accepted = tid
         self.timeline_id = timeline_id
         self.is_started = True
-        if epoch[8:] and Z64 < epoch[:8] <= tid:
-            self.record_epoch(epoch[8:], previous_tid(epoch[:8]), epoch[:8])
+        mark = EpochMark(epoch[:8], epoch[8:])
+        if mark.epoch_id and Z64 < mark.tid <= tid:
+            self.record_epoch(EpochRange.from_tid(mark.epoch_id, mark.tid))
 
-    def describe_epoch(self, tid: bytes) -> bytes:
-        """Return the latest tid up to `tid` whose epoch is known, followed by that epoch's id. Thread-safe."""
-        ranges = reversed(self._epoch_ranges.copy())
-        streamed = next((min(high, tid) + epoch_id for epoch_id, low, high in ranges if low < tid), b"")
-        return max(streamed, b"".join(self.find_latest_epoch(tid)))
-
-    def find_latest_epoch(self, tid: bytes) -> tuple[bytes, bytes]:
-        """Return the latest transaction whose epoch is known, and that epoch's id, unless it is after `tid`."""
-        seen, (epoch_id, first, last, rollback_count) = self._seen_epoch, self._commit_epoch
-        last = tid if tid < last else last
-        if first <= last and seen[0] < last and rollback_count == self._received.accepted_rollback_count:
-            return last, epoch_id
-        return seen if seen[0] <= tid else (b"", b"")
-
-    def set_last_seen(self, message: pb.LastSeen) -> None:
-        """Describe the client's history for a vote or commit. Thread-safe."""
-        message.tid = self._received.latest
-        message.epoch_tid, message.epoch = self.find_latest_epoch(message.tid)
-
-    def check_stream(self, replica: Replica, message: pb.Invalidations) -> None:
-        """Raise Reconnect if the stream passes the client's last transaction without having it.
-
-        A stream has no gaps, so either the histories have diverged, or a pack has removed that transaction. The
-        new handshake decides.
-        """
-        start, end = replica.stream_tid, message.transactions[-1].tid
-        for tid in self._received.accepted, self._received.latest:
-            if start < tid < end and all(each.tid != tid for each in message.transactions):
-                raise Reconnect(f"{replica.address} lacks a transaction that this client has seen")
-
-    def contradicts(self, epoch_id: bytes, low: bytes, high: bytes) -> bool:
-        """Return whether the client has seen a tid in (low, high] in another epoch than `epoch_id`."""
-        return epoch_id != self._seen_epoch[1] and any(
-            known != epoch_id and max(low, start) < min(high, end) for known, start, end in self._epoch_ranges
-        )
-
-    def record_epoch(self, epoch_id: bytes, low: bytes, high: bytes) -> None:
-        if high > self._seen_epoch[0]:
-            if epoch_id == self._seen_epoch[1]:
-                low = min(low, self._epoch_ranges.pop()[1])
-            self._epoch_ranges.append((epoch_id, low, high))
-            self._seen_epoch = high, epoch_id
+    def record_epoch(self, reported: EpochRange) -> None:
+        """Record the epoch of received transactions, unless later ones have a known epoch."""
+        if reported.high <= self._seen.tid:
+            return
+        if reported.epoch_id == self._seen.epoch_id:
+            low = min(reported.low, self._ranges.pop().low)
+            reported = new_tuple(EpochRange, (reported.epoch_id, low, reported.high))
+        self._ranges.append(reported)
+        self._seen = new_tuple(EpochMark, (reported.high, reported.epoch_id))
 
     def forget_epochs(self) -> None:
-        self._seen_epoch = b"", b""
-        self._epoch_ranges.clear()
+        self._seen = NO_MARK
+        self._ranges.clear()
 
     def record_commit(self, committed: pb.Committed, rollback_count: int, leader: Replica | None) -> None:
         """Record the response of `leader` to a commit sent at `rollback_count`. Thread-safe."""
-        applied, included = committed.tid, []
+        last_tid = committed.tid
+        included = []
         if committed.invalidations:
             transactions = pb.Invalidations.FromString(committed.invalidations).transactions
             included = [(each.tid, each.oids) for each in transactions]
-            applied = included[-1][0]
+            last_tid = included[-1][0]
         if committed.epoch:
-            self._commit_epoch = committed.epoch, committed.tid, applied, rollback_count
+            self._commit_epoch = new_tuple(
+                _CommitEpoch, (committed.epoch, committed.tid, last_tid, rollback_count)
+            )
         if committed.previous:
             self._received.record_own_commit(committed.tid, committed.previous, rollback_count, included)
-        if leader is not None and leader.applied_tid < applied:
-            leader.applied_tid = applied
+        if leader is not None and leader.applied_tid < last_tid:
+            leader.applied_tid = last_tid
 
     def record_rollback(self, tid: bytes, common: bytes, *, has_ids: bool, is_proven: bool) -> None:
         """Continue after `tid` of a history that has the client's transactions only up to `common`.
@@ -149,6 +252,32 @@ class ClientHistory:
         self._received.record_rollback(tid, common)
         self.forget_epochs()  # only now, because a vote that lacks the epoch must fail for the rollback
 
+    # ---- describing it ---------------------------------------------------------------------------------
+
+    def find_latest_epoch(self, tid: bytes) -> EpochMark:
+        """Return the latest transaction whose epoch is known, unless it is after `tid`. Thread-safe."""
+        seen = self._seen
+        commit = self._commit_epoch
+        last_tid = tid if tid < commit.last_tid else commit.last_tid
+        if (
+            commit.first_tid <= last_tid
+            and seen.tid < last_tid
+            and commit.rollback_count == self._received.accepted_rollback_count
+        ):
+            return new_tuple(EpochMark, (last_tid, commit.epoch_id))
+        return seen if seen.tid <= tid else NO_MARK
+
+    def describe_epoch(self, tid: bytes) -> bytes:
+        """Return the latest tid up to `tid` whose epoch is known, followed by that epoch's id. Thread-safe."""
+        ranges = reversed(self._ranges.copy())
+        streamed = next((min(each.high, tid) + each.epoch_id for each in ranges if each.low < tid), b"")
+        return max(streamed, b"".join(self.find_latest_epoch(tid)))
+
+    def set_last_seen(self, message: pb.LastSeen) -> None:
+        """Describe the client's history for a vote or commit, which the leader checks. Thread-safe."""
+        message.tid = self._received.latest
+        message.epoch_tid, message.epoch = self.find_latest_epoch(message.tid)
+
     @property
     def rollback_message(self) -> str:
         """The reason why a transaction from before the latest rollback fails."""
@@ -159,11 +288,12 @@ class ClientHistory:
         return rollback_count >= self._first_resolvable_count
 
 
-def list_epochs(message: pb.Invalidations) -> Sequence[tuple[bytes, bytes, bytes]]:
-    """Return the id and the tid range (low, high] of each recorded epoch in `message`, oldest first."""
-    high, ranges = message.transactions[-1].tid, []
+def list_epochs(message: pb.Invalidations) -> Sequence[EpochRange]:
+    """Return the recorded epochs in `message`, oldest first. An older node names only that of the last tid."""
+    high = message.transactions[-1].tid
+    ranges = []
     for epoch in message.epochs or [pb.Epoch(id=message.epoch, tid=previous_tid(high))]:
         if epoch.id:
-            ranges.append((epoch.id, epoch.tid, high))
+            ranges.append(new_tuple(EpochRange, (epoch.id, epoch.tid, high)))
         high = epoch.tid
     return ranges[::-1]

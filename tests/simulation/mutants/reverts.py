@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import AbstractContextManager
 from unittest import mock
 
-from raftstorage.client.routing.history import ClientHistory
+from raftstorage.client.routing.history import ClientHistory, Verdict
 from raftstorage.node.raft.core import RaftCore
 from raftstorage.node.raft.tracker import PeerProgress
 from raftstorage.node.service.rollback_detection import RollbackDetector
@@ -25,7 +25,9 @@ def checks_no_history_at_a_vote() -> AbstractContextManager[object]:
 
 
 def lets_a_stream_skip_the_last_transaction() -> AbstractContextManager[object]:
-    return mock.patch.multiple(ClientHistory, check_stream=lambda *_: None, contradicts=lambda *_: False)
+    return mock.patch.multiple(
+        ClientHistory, judge_stream=lambda *_: Verdict.ACCEPT, judge_epoch=lambda *_: Verdict.ACCEPT
+    )
 
 
 REVERT_MUTANTS = [

@@ -22,7 +22,7 @@ from raftstorage.client.cluster.streams.replicas import Environment, Replicas
 from raftstorage.client.errors import ClusterRolledBack
 from raftstorage.client.routing import reads
 from raftstorage.client.routing.handshake import Reconnect
-from raftstorage.client.routing.history import ClientHistory
+from raftstorage.client.routing.history import ClientHistory, EpochMark
 from raftstorage.client.routing.retry import Response
 from raftstorage.node.service.rollback_detection import add_epochs
 from raftstorage.node.service.session import ClientSession
@@ -101,7 +101,7 @@ def test_no_way_to_commit_builds_on_a_discarded_transaction(nodes, prepare, evid
             if pending == ["tid"]:
                 cluster.invalidations.accepted = next_tid(last)
             elif pending:
-                cluster._replicas.history._seen_epoch = last, b"diverged"
+                cluster._replicas.history._seen = EpochMark(last, b"diverged")
             pending.clear()
 
         def run_after_taking(name, *arguments):

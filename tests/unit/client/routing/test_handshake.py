@@ -10,7 +10,7 @@ from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tids import Z64
 
 OLDER, SEEN, NEWER = (number.to_bytes(8) for number in (4, 5, 6))
-CLIENT = ClientState("a:1", SEEN, "ours", "mine", True, SEEN, SEEN, Z64, (), (), False, False)
+CLIENT = ClientState("a:1", SEEN, "ours", "mine", True, SEEN, Z64, (), (), False, False)
 OPENING = {"cluster_id": "", "is_started": False, "has_pending_addresses": True}
 UNCONFIRMED_OTHER = {"other_tids": (SEEN,), "unconfirmed_ids": (3,)}
 MAJORITY = {"node_id": 1, "members": [{"node_id": node} for node in (1, 2, 3)]}
@@ -105,22 +105,8 @@ def test_a_client_follows_only_a_change_of_the_whole_cluster(client, welcome, ex
         ({"cluster_id": ""}, {}, False),
         ({"after_tid": b""}, {"common_tid": OLDER}, False),
         ({"after_tid": Z64, "latest": Z64}, {}, False),
-        ({"after_tid": OLDER}, {}, Reconnect),
         ({"after_tid": OLDER}, {"common_tid": OLDER}, False),
     ],
 )
 def test_a_pack_past_the_client_needs_proof_of_a_common_history(client, welcome, expected):
     check(handshake.is_history_unverifiable, client, {"packed": NEWER, "last_tid": NEWER} | welcome, expected)
-
-
-@pytest.mark.parametrize(
-    ("client", "last_tid", "expected"),
-    [
-        ({"after_tid": b""}, NEWER, Reconnect),
-        ({"after_tid": b""}, SEEN, None),
-        ({"after_tid": b"", "is_started": False}, NEWER, None),
-        ({}, NEWER, None),
-    ],
-)
-def test_a_stream_must_not_skip_transactions(client, last_tid, expected):
-    check(handshake.check_invalidations, client, {"last_tid": last_tid}, expected)
