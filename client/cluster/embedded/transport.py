@@ -21,6 +21,7 @@ from raftstorage.proto.transport.relay import Route
 from raftstorage.proto.util.overrides import override
 
 from ..loop import Result, Waiter
+from ..streams.dialer import Dialer
 from ..streams.paths import Dial, OpenSession, Stream
 from ..streams.replicas import CHECK_INTERVAL_SECONDS, Replicas
 from ..streams.runner import FlowRunner
@@ -129,11 +130,26 @@ class LocalStream:
 Find = Callable[[], Awaitable[Service | str]]
 
 
+class _LocalDialer(Dialer):
+    """The dialer of a `LocalConnection`."""
+
+    @override
+    async def _open_session(self, path: str | Route) -> OpenSession:
+        """Open one session in this task, because a `LocalStream` delivers events as soon as its Hello is read."""
+        async with AsyncExitStack() as resources, asyncio.timeout(None) as limit:
+            session = await self._create_search(checks_packets=False).open(
+                path, resources, lambda: limit.reschedule(self._loop.time() + self._handshake_timeout)
+            )
+            return session._replace(resources=resources.pop_all())
+
+
 class LocalConnection(Connection):
     """A connection to the in-process node, or to the owning process whose address `find` returns.
 
     `on_closed` is called when a stream to the in-process node closes.
     """
+
+    _dialer_type = _LocalDialer
 
     def __init__(
         self,
@@ -166,15 +182,6 @@ class LocalConnection(Connection):
         finally:
             self.stream = None
             self._on_closed()
-
-    @override
-    async def _open_session(self, path: str | Route) -> OpenSession:
-        """Open one session in this task, because a `LocalStream` delivers events as soon as its Hello is read."""
-        async with AsyncExitStack() as resources, asyncio.timeout(None) as limit:
-            session = await self._create_search(checks_packets=False).open(
-                path, resources, lambda: limit.reschedule(self._loop.time() + self._handshake_timeout)
-            )
-            return session._replace(resources=resources.pop_all())
 
     def check(self, now: float, *, is_needed: bool = False) -> None:
         """See `Connection.check`. An in-process node needs no liveness probe."""
@@ -214,7 +221,7 @@ class LocalReplicas(Replicas):
             self._fail_waiters,
         )
         self.connections[address] = self._local = local
-        local.start()
+        local.dialer.start()
 
     def fail(self, error: ClusterError) -> None:
         """See `Replicas.fail`."""

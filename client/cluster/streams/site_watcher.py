@@ -69,7 +69,7 @@ class SiteWatcher:
 
     def _dial(self, address: str) -> None:
         self.connections.append(Connection(Replica(address), self, self._random, self._loop, self.other.dial))
-        self.connections[-1].start()
+        self.connections[-1].dialer.start()
 
     def _dial_members(self, leader: pb.Leader) -> None:
         """Connect to all members, because the configured nodes may be down when the site is promoted."""

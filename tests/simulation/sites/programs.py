@@ -23,7 +23,7 @@ from unittest import mock
 from greenlet import getcurrent
 from raftstorage.client.cluster import loop
 from raftstorage.client.cluster import metrics as metrics_module
-from raftstorage.client.cluster.streams import replicas, session
+from raftstorage.client.cluster.streams import dialer, replicas
 from raftstorage.ops.output import terminal
 from raftstorage.ops.output.errors import CommandError
 from raftstorage.proto.transport.relay import Route
@@ -175,7 +175,7 @@ class Programs:
             loop.LoopRef: lambda runs_inline=False: SimpleNamespace(release=lambda: None),
             loop.in_loop_thread: lambda runs_inline=False: not isinstance(getcurrent(), SimThread),
             environment: lambda *given: environment(*given, clock=now),  # type: ignore[misc]
-            session.dial: lambda address, **options: self.current.dial(address),
+            dialer.dial: lambda address, **options: self.current.dial(address),
             metrics_module.Metrics: lambda name, registry: shared,
             terminal.echo: lambda line, err=False: self.current.echo(line),
         }

@@ -18,7 +18,7 @@ from persistent.list import PersistentList
 from prometheus_client import CollectorRegistry
 from raftstorage.client import ClientDisconnected, ClientStorage
 from raftstorage.client.cluster.catalog import Catalog
-from raftstorage.client.cluster.streams import session
+from raftstorage.client.cluster.streams import dialer, session
 from raftstorage.node.service import server as node_server
 from raftstorage.ops.admin import verify
 from raftstorage.ops.admin.members import change_members, list_members
@@ -56,7 +56,7 @@ def quick(monkeypatch):
     monkeypatch.setattr(session, "PROBE_AFTER_SECONDS", 0.2)
     monkeypatch.setattr(session, "SUSPECT_AFTER_SECONDS", 0.2)
     monkeypatch.setattr(session, "RESET_NEEDED_AFTER_SECONDS", 1000.0)
-    monkeypatch.setattr(session, "RETURN_AFTER_SECONDS", 0.2)
+    monkeypatch.setattr(dialer, "RETURN_AFTER_SECONDS", 0.2)
 
 
 @pytest.fixture(scope="module")
@@ -219,7 +219,7 @@ def test_the_return_to_a_direct_connection_waits_for_a_vote(secured, wait_for):
             step(manager.get())
         nodes.set_mode("open")
         relayed = db.storage.cluster._replicas.connections[nodes.members[leader]]
-        wait_for(lambda: relayed._direct, "a response on the direct path")
+        wait_for(lambda: relayed.dialer.direct_session, "a response on the direct path")
         assert relay_to_leader(db)
         connection.tpc_finish(manager.get())
         wait_for(lambda: relay_to_leader(db) == "", "the direct connection")
@@ -388,10 +388,13 @@ def test_another_cluster_at_the_advertised_addresses_is_left_alone(tmp_path, wai
             with open_database(address) as db:
                 write(db, value="far")
                 relayed = db.storage.cluster._replicas.connections[far.members[leader]]
-                stream = relayed._session
+                stream = relayed.dialer.stream_task
                 for _ in range(3):
-                    wait_for(lambda last=relayed._probe_task: relayed._probe_task is not last, "a direct probe")
-                assert relayed._session is stream
+                    wait_for(
+                        lambda last=relayed.dialer._probe_task: relayed.dialer._probe_task is not last,
+                        "a direct probe",
+                    )
+                assert relayed.dialer.stream_task is stream
         for change in (
             partial(Catalog(address, False, 10.0 if relay else 2.0).drop, "shop"),
             partial(change_members, [address], SECONDS if relay else 1.0, remove=third),

@@ -221,7 +221,7 @@ def test_a_stream_that_starts_after_the_clients_first_tid_is_reopened() -> None:
 def test_handshakes_are_repeated_if_the_node_that_gave_the_first_tid_is_gone(monkeypatch) -> None:
     """That node may have exited because it had diverged."""
     # A handshake that times out would be repeated anyway.
-    monkeypatch.setattr("raftstorage.client.cluster.streams.session.HANDSHAKE_TIMEOUT_SECONDS", 3600.0)
+    monkeypatch.setattr("raftstorage.client.cluster.streams.dialer.HANDSHAKE_TIMEOUT_SECONDS", 3600.0)
 
     async def run() -> None:
         stream = FakeNodeStream(2)

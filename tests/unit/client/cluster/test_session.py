@@ -14,7 +14,7 @@ from grpc import StatusCode
 from grpc.aio import AioRpcError, Metadata
 from raftstorage.client import ClientStorage
 from raftstorage.client.cluster.loop import run_in_loop
-from raftstorage.client.cluster.streams import session
+from raftstorage.client.cluster.streams import dialer, session
 from raftstorage.client.routing.retry import Call
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.transport import dialing
@@ -134,16 +134,16 @@ def test_a_node_that_stalls_keeps_its_connections(
 ) -> None:
     mock_cluster.commit_elsewhere(bytes(8))
     replicas, nodes = storage.cluster._replicas, mock_cluster.nodes.values()
-    sessions = [each._session for each in replicas.connections.values()]
+    sessions = [each.dialer.stream_task for each in replicas.connections.values()]
     run_in_loop(lambda: [node.reads.clear() for node in nodes])
     storage.cluster.read_async(Call("load_before", pb.LoadBefore(oid=bytes(8), before=maxtid)), bytes(8), print)
-    wait_for(lambda: any(each._probe_task for each in replicas.connections.values()), "a second connection")
+    wait_for(lambda: any(each.dialer._probe_task for each in replicas.connections.values()), "a second connection")
     run_in_loop(lambda: [node.reads.set() for node in nodes])
     assert storage.load(bytes(8))[0] == b"elsewhere"
     for each in replicas.connections.values():
-        if each._probe_task is not None:
-            mock_cluster.call_loop([asyncio.wait_for(asyncio.shield(each._probe_task), 30)])
-    assert sessions == [each._session for each in replicas.connections.values()]
+        if each.dialer._probe_task is not None:
+            mock_cluster.call_loop([asyncio.wait_for(asyncio.shield(each.dialer._probe_task), 30)])
+    assert sessions == [each.dialer.stream_task for each in replicas.connections.values()]
 
 
 @pytest.mark.parametrize(("silent", "reset"), [({1, 2}, {2}), ({1, 2, 3}, set())])
@@ -161,7 +161,9 @@ def test_a_silent_node_keeps_its_connection_while_no_other_can_replace_it(
                 each.replica.suspect, each._probe_sent, each._grpc_call = True, each._loop.time() - 30, None
         replicas._checker.cancel()
         replicas._check()
-        return {each.replica.node_id for each in replicas.connections.values() if each._session.cancelling()}
+        return {
+            each.replica.node_id for each in replicas.connections.values() if each.dialer.stream_task.cancelling()
+        }
 
     assert run_in_loop(run_check) == reset
 
@@ -170,7 +172,7 @@ def test_the_handshake_timeout_grows_for_a_slow_node(mock_cluster: Any, monkeypa
     node = mock_cluster.nodes[1]
     welcome = node._welcome
     node._welcome = lambda *args: asyncio.get_running_loop().call_later(0.3, welcome, *args)
-    monkeypatch.setattr(session, "HANDSHAKE_TIMEOUT_SECONDS", 0.2)
+    monkeypatch.setattr(dialer, "HANDSHAKE_TIMEOUT_SECONDS", 0.2)
     with closing(ClientStorage(node.address)) as storage:
         assert storage.is_connected()
 
@@ -178,13 +180,13 @@ def test_the_handshake_timeout_grows_for_a_slow_node(mock_cluster: Any, monkeypa
 def test_the_handshake_timeout_doubles_up_to_its_limit(storage: Any) -> None:
     def lengthen() -> list[float]:
         each, factors = next(iter(storage.cluster._replicas.connections.values())), []
-        each._handshake_timeout = session.HANDSHAKE_TIMEOUT_SECONDS
+        each.dialer._handshake_timeout = dialer.HANDSHAKE_TIMEOUT_SECONDS
         for _ in range(10):
-            each._lengthen_handshake_timeout()
-            factors.append(each._handshake_timeout / session.HANDSHAKE_TIMEOUT_SECONDS)
+            each.dialer._lengthen_handshake_timeout()
+            factors.append(each.dialer._handshake_timeout / dialer.HANDSHAKE_TIMEOUT_SECONDS)
         return factors
 
-    assert run_in_loop(lengthen) == [min(2**n, session.MAX_HANDSHAKE_TIMEOUT_FACTOR) for n in range(1, 11)]
+    assert run_in_loop(lengthen) == [min(2**n, dialer.MAX_HANDSHAKE_TIMEOUT_FACTOR) for n in range(1, 11)]
 
 
 def test_a_silent_node_is_reported_at_most_once_per_interval(
@@ -219,7 +221,7 @@ def test_a_silent_node_is_reported_at_most_once_per_interval(
     ],
 )
 def test_a_lost_stream_always_has_a_reason(error: BaseException | None, text: str) -> None:
-    assert session._summarize_error(error) == text
+    assert dialer.summarize_error(error) == text
 
 
 @pytest.mark.integration

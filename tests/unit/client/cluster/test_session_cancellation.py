@@ -11,7 +11,8 @@ import pytest
 from prometheus_client import CollectorRegistry
 from raftstorage.client import ClientStorage, errors
 from raftstorage.client.cluster.loop import run_in_loop
-from raftstorage.client.cluster.streams.session import Connection, dial
+from raftstorage.client.cluster.streams.dialer import dial
+from raftstorage.client.cluster.streams.session import Connection
 from raftstorage.client.routing import commits
 from raftstorage.client.routing.balancer import ReplicaTable
 from raftstorage.client.routing.retry import Call, FlowInput, Response, Signal, StreamLost
@@ -152,7 +153,7 @@ def test_callback_of_a_lost_stream_can_check_whether_the_request_was_sent() -> N
         send(0)
         await stream.blocked.wait()
         send(1)
-        connection._on_stream_lost(None)
+        connection.on_stream_lost(None)
         assert left == [True, False]
         assert connection.send(numbered(2), None) is None
 

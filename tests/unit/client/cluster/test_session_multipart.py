@@ -14,10 +14,10 @@ import pytest
 import ZODB.POSException as E
 from raftstorage.client import ClientStorage
 from raftstorage.client.cluster.loop import Waiter
+from raftstorage.client.cluster.streams.dialer import dial
 from raftstorage.client.cluster.streams.multipart import CancelRequest, MultipartCall
 from raftstorage.client.cluster.streams.runner import FlowRunner
 from raftstorage.client.cluster.streams.session import Connection as RealConnection
-from raftstorage.client.cluster.streams.session import dial
 from raftstorage.client.errors import ClientDisconnected
 from raftstorage.client.routing import payload
 from raftstorage.client.routing.balancer import ReplicaTable

@@ -17,7 +17,7 @@ from tests.support.flows import LOAD
 @pytest.fixture
 def connection():
     made = session.Connection(Replica("a:1", connected=True), Mock(), Mock(), Mock(time=lambda: 100.0), Mock())
-    made._session, made._idle = Mock(), Mock(done=bool)
+    made.dialer.stream_task, made._idle = Mock(), Mock(done=bool)
     made._grpc_call = Mock(is_writable=True, is_send_stalled=bool)
     return made
 
@@ -50,7 +50,7 @@ def test_a_probe_behind_the_parts_of_a_transaction_gets_more_time(connection, pa
     connection._grpc_call, connection.replica.suspect = None, True
     connection._probe_sent, connection._last_part_sent = 50.0, part_sent
     connection.check(100.0)
-    assert connection._session.cancel.called is is_reset
+    assert connection.dialer.stream_task.cancel.called is is_reset
 
 
 @pytest.mark.parametrize("sent", range(4))

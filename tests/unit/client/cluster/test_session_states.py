@@ -9,9 +9,10 @@ from unittest.mock import Mock
 import pytest
 from grpc import StatusCode
 from grpc.aio import AioRpcError, Metadata
-from raftstorage.client.cluster.streams import session
+from raftstorage.client.cluster.streams import dialer, session
+from raftstorage.client.cluster.streams.dialer import Redirect
 from raftstorage.client.cluster.streams.paths import OpenSession
-from raftstorage.client.cluster.streams.session import Connection, Redirect
+from raftstorage.client.cluster.streams.session import Connection
 from raftstorage.client.errors import AccessDenied, ClusterError, NoSuchDatabase, ProtocolMismatch, WrongCluster
 from raftstorage.client.routing.balancer import Replica
 from raftstorage.client.routing.handshake import FormerMember
@@ -84,7 +85,7 @@ class MockNetwork:
             self.loop.run_forever()
 
     def start(self):
-        self.connection.start()
+        self.connection.dialer.start()
         self.run()
         return self.connection
 
@@ -119,9 +120,9 @@ class MockNetwork:
 @pytest.fixture
 def net(monkeypatch):
     net = MockNetwork()
-    monkeypatch.setattr(session, "PathSearch", net.create_search)
+    monkeypatch.setattr(dialer, "PathSearch", net.create_search)
     yield net
-    net.loop.run_until_complete(net.connection.close())
+    net.loop.run_until_complete(net.connection.dialer.close())
     tasks = asyncio.all_tasks(net.loop)
     net.loop.close()
     assert not tasks and not net.list_open() and not net.replica.connected, "`close` leaves nothing behind"
@@ -190,9 +191,9 @@ def test_a_failed_handshake_is_logged_once_and_a_refusal_is_retried_rarely(net, 
 def test_a_former_member_that_keeps_running_is_dialed_rarely_until_it_stops(net):
     net.owner.on_connected.side_effect = FormerMember(1)
     net.start()
-    for _ in range(session.MAX_FORMER_MEMBER_ATTEMPTS + 3):
+    for _ in range(dialer.MAX_FORMER_MEMBER_ATTEMPTS + 3):
         net.run(1)
-    assert len(net.streams) == session.MAX_FORMER_MEMBER_ATTEMPTS
+    assert len(net.streams) == dialer.MAX_FORMER_MEMBER_ATTEMPTS
     net.answers[NODE] = ConnectionRefusedError()
     net.run(2)
     net.answers[NODE], net.owner.on_connected.side_effect = [welcome(node_id=4)], None
@@ -220,10 +221,10 @@ def test_a_lost_stream_fails_its_calls_and_restarts_the_backoff_and_the_handshak
     net.answers[NODE] = TimeoutError()
     connection = net.start()
     for factor in (1, 2, 4, 4):
-        assert net.replica.last_error == f"no response in {factor * session.HANDSHAKE_TIMEOUT_SECONDS:.0f} s"
+        assert net.replica.last_error == f"no response in {factor * dialer.HANDSHAKE_TIMEOUT_SECONDS:.0f} s"
         net.run(1)
     net.answers[NODE] = [welcome()]
-    connection.reset()  # cuts the backoff short
+    connection.dialer.reset()  # cuts the backoff short
     net.run()
     _, responses = net.send(LOAD)
     net.answers[NODE], net.replica.endpoint = TimeoutError(), Mock()
@@ -232,7 +233,7 @@ def test_a_lost_stream_fails_its_calls_and_restarts_the_backoff_and_the_handshak
     assert (net.replica.connected, net.replica.in_flight, net.replica.endpoint) == (False, 0, None)
     assert connection.send(LOAD, responses.append) is None
     net.run(0.021)
-    assert net.replica.last_error == f"no response in {session.HANDSHAKE_TIMEOUT_SECONDS:.0f} s"
+    assert net.replica.last_error == f"no response in {dialer.HANDSHAKE_TIMEOUT_SECONDS:.0f} s"
     assert "refused" not in caplog.text
 
 
@@ -338,7 +339,7 @@ def test_a_new_stream_replaces_a_silent_stream_only_after_a_grace_period(net, pa
     net.answers, net.routes = {path: [welcome()]}, [RELAYED]
     net.make_suspect()
     old, new = net.streams
-    net.check(session.STALL_GRACE_SECONDS + 0.5 - TICK)
+    net.check(dialer.STALL_GRACE_SECONDS + 0.5 - TICK)
     assert net.list_open() == [old, new] and net.searches[1:] == [([NODE, RELAYED], 0, True)]
     if not is_dead:
         net.respond(pb.Event())
@@ -362,7 +363,9 @@ def test_relays_are_tried_once_a_lost_direct_path_has_had_its_time(net, hindranc
     counts.append(count_searches(0, is_needed=True))
     assert counts == ([0, 1, 1, 2] if hindrance in ("", "timeout") else [0] * 4)
     assert net.replica.relay_error == {"": "b:1: refused", "timeout": "b:1: TimeoutError"}.get(hindrance, "")
-    assert (net.connection._handshake_timeout > session.HANDSHAKE_TIMEOUT_SECONDS) is (hindrance == "timeout")
+    assert (net.connection.dialer._handshake_timeout > dialer.HANDSHAKE_TIMEOUT_SECONDS) is (
+        hindrance == "timeout"
+    )
 
 
 def test_the_refusal_of_a_relay_is_not_the_refusal_of_the_replica(net):
@@ -415,9 +418,9 @@ def test_a_direct_session_that_is_never_used_is_closed(relayed, event):
     _, unused = net.list_open()
     assert unused.path == NODE and net.replica.relay
     if event == "close":
-        net.loop.run_until_complete(net.connection.close())
+        net.loop.run_until_complete(net.connection.dialer.close())
     elif event == "reset":
-        net.connection.reset()
+        net.connection.dialer.reset()
     else:
         net.run(RETURN_AFTER_SECONDS)
         net.respond(pb.Event())
@@ -427,7 +430,7 @@ def test_a_direct_session_that_is_never_used_is_closed(relayed, event):
 
 
 def test_a_reset_keeps_the_relay_and_a_lost_relay_is_replaced_immediately(relayed):
-    relayed.connection.reset()
+    relayed.connection.dialer.reset()
     relayed.run()
     assert relayed.searches == [([RELAYED], 0, False)] and relayed.replica.relay
     relayed.respond()
@@ -455,7 +458,7 @@ def test_only_a_leader_that_no_path_has_ever_reached_is_reported(
 ):
     net.replica.node_id, net.routes, net.replica.relay_error = node_id, routes, relay_error
     for _ in range(2):
-        net.connection.warn_leader_unreachable()
+        net.connection.dialer.warn_leader_unreachable()
     assert caplog.text.count("cannot be reached") == warnings
 
 
@@ -469,11 +472,11 @@ def test_only_a_leader_that_no_path_has_ever_reached_is_reported(
 )
 def test_a_failed_dial_gives_its_cause(net, monkeypatch, code, details, error, cause):
     monkeypatch.setattr(
-        session, "open_stream", Mock(side_effect=AioRpcError(code, Metadata(), Metadata(), details))
+        dialer, "open_stream", Mock(side_effect=AioRpcError(code, Metadata(), Metadata(), details))
     )
     with pytest.raises(error) as raised:
-        net.loop.run_until_complete(session.dial(NODE).__aenter__())
-    assert session._describe_cause(raised.value, NODE) == cause
+        net.loop.run_until_complete(dialer.dial(NODE).__aenter__())
+    assert dialer._describe_cause(raised.value, NODE) == cause
 
 
 @pytest.mark.parametrize("accepts_pings", [False, True])
@@ -499,6 +502,6 @@ def test_the_backoff_before_dialing_can_be_ended(net):
     net.answers[NODE] = OSError("refused")
     connection = net.start()
     net.answers[NODE] = [welcome()]
-    connection.end_backoff()
+    connection.dialer.end_backoff()
     net.run()
     assert net.replica.connected

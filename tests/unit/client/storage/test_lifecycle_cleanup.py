@@ -50,7 +50,7 @@ def list_open_files(directory):
         "client.objects.pool:ConnectionPool.close",
         "client.objects.connection:Connection.release",
         "client.storage.read.load:Loader.close",
-        "client.cluster.streams.session:Connection.close",
+        "client.cluster.streams.dialer:Dialer.close",
         "client.cluster.cluster:Cluster.close",
         "client.cache.disk:CacheFile.save",
         "client.blobs.eviction:CacheEvictor.close",

@@ -11,8 +11,9 @@ from typing import Any
 from prometheus_client import CollectorRegistry
 from raftstorage.client.cluster.metrics import Metrics
 from raftstorage.client.cluster.snapshots.invalidations import InvalidationQueue
+from raftstorage.client.cluster.streams.dialer import dial
 from raftstorage.client.cluster.streams.replicas import Environment, Replicas
-from raftstorage.client.cluster.streams.session import Stream, dial
+from raftstorage.client.cluster.streams.session import Stream
 
 from tests.unit.node.service.harness import World
 

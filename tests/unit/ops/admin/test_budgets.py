@@ -25,7 +25,7 @@ from contextlib import ExitStack, closing, suppress
 import pytest
 from raftstorage.client import ClientStorage
 from raftstorage.client.cluster.catalog import Catalog
-from raftstorage.client.cluster.streams import session
+from raftstorage.client.cluster.streams import dialer, session
 from raftstorage.client.cluster.streams.paths import PathSearch
 from raftstorage.client.errors import ClientDisconnected
 from raftstorage.client.routing import relays
@@ -231,7 +231,7 @@ def test_a_search_gets_past_two_connections_to_a_silent_backend(tmp_path, counts
         address = nodes.members[1]
         path = address if method == "Session" else Route(address, 2, nodes.members[2])
         hello = storage_pb2.Hello(client_id="0" * 32, protocol_version=PROTOCOL_VERSION)
-        search = PathSearch(session.dial, lambda: hello, lambda: 1, session.HANDSHAKE_TIMEOUT_SECONDS)
+        search = PathSearch(dialer.dial, lambda: hello, lambda: 1, dialer.HANDSHAKE_TIMEOUT_SECONDS)
 
         async def find():
             found = await search.find([path])
