@@ -5,7 +5,10 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 
+from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.util.threads import shared_lock
+
+from .loop import Waiter
 
 
 class Pipe:
@@ -26,3 +29,21 @@ class Pipe:
         Raises OSError if the file cannot be read or written.
         """
         raise NotImplementedError
+
+
+class PipeWaiter(Waiter[tuple[pb.Event, str]]):
+    """A waiter that closes a blob's pipe when the flow finishes."""
+
+    __slots__ = ("_pipe",)
+
+    def __init__(self, pipe: Pipe) -> None:
+        super().__init__()
+        self._pipe = pipe
+
+    def set_result(self, result: tuple[pb.Event, str]) -> None:
+        super().set_result(result)
+        self._pipe.close()
+
+    def set_error(self, error: BaseException) -> None:
+        super().set_error(error)
+        self._pipe.close()

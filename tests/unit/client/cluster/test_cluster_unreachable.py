@@ -15,7 +15,7 @@ from unittest.mock import Mock
 
 import pytest
 from raftstorage.client import ClientDisconnected, ClientStorage
-from raftstorage.client.cluster import cluster as cluster_module
+from raftstorage.client.cluster import opening
 from raftstorage.client.routing.balancer import ReplicaTable
 from raftstorage.client.routing.retry import Attempts, leader_timeout_error, read_timeout_error
 from raftstorage.proto import storage_pb2 as pb
@@ -137,8 +137,8 @@ def test_open_logs_a_warning_before_it_times_out(
 ) -> None:
     # A mock clock, which advances with each reading.
     mock_clock = SimpleNamespace(monotonic=itertools.count(step=0.125).__next__, perf_counter=time.perf_counter)
-    monkeypatch.setattr(cluster_module, "time", mock_clock)
-    monkeypatch.setattr(cluster_module, "CONNECT_WARNING_SECONDS", 0.05)
+    monkeypatch.setattr(opening, "time", mock_clock)
+    monkeypatch.setattr(opening, "CONNECT_WARNING_SECONDS", 0.05)
     with pytest.raises(ClientDisconnected):
         ClientStorage(nobody, wait_timeout=0.5)
     (warned,) = (each.getMessage() for each in caplog.records if "yet" in each.getMessage())
@@ -147,7 +147,7 @@ def test_open_logs_a_warning_before_it_times_out(
 
 @pytest.mark.parametrize(
     ("reached_at", "probed_at", "ends_at"),
-    [(0, 0, 0), (0, 1, 1), (0, 99, cluster_module.OTHER_SITE_TIMEOUT_SECONDS), (5, 99, 5), (99, 0, 10)],
+    [(0, 0, 0), (0, 1, 1), (0, 99, opening.OTHER_SITE_TIMEOUT_SECONDS), (5, 99, 5), (99, 0, 10)],
 )
 def test_opening_waits_for_a_node_and_briefly_for_the_other_site(monkeypatch, reached_at, probed_at, ends_at):
     times = [0.0]
@@ -155,13 +155,14 @@ def test_opening_waits_for_a_node_and_briefly_for_the_other_site(monkeypatch, re
     def wait(seconds):
         times.append(min(each for each in (times[-1] + seconds, reached_at, probed_at) if each > times[-1]))
 
-    mock_cluster = Mock(_replicas_changed=Mock(wait=wait), run_in_loop=lambda function: function())
+    mock_cluster = Mock(run_in_loop=lambda function: function())
+    mock_replicas = Mock()
     # A loop that does not wait exhausts these answers.
-    mock_cluster._replicas.has_connection = (times[-1] >= reached_at for _ in range(10)).__next__
-    mock_cluster._replicas.sites.is_other_site_probed = lambda: times[-1] >= probed_at
+    mock_replicas.has_connection = (times[-1] >= reached_at for _ in range(10)).__next__
+    mock_replicas.sites.is_other_site_probed = lambda: times[-1] >= probed_at
     with monkeypatch.context() as patch, pytest.raises(ClientDisconnected) if reached_at > 10 else nullcontext():
-        patch.setattr(cluster_module, "time", Mock(wraps=time, monotonic=lambda: times[-1]))
-        cluster_module.Cluster._wait_for_first_node(mock_cluster, 10.0)
+        patch.setattr(opening, "time", Mock(wraps=time, monotonic=lambda: times[-1]))
+        opening.Opener(mock_cluster, mock_replicas, Mock(wait=wait), "", 0)._wait_for_first_node(10.0)
     assert times[-1] == ends_at
 
 

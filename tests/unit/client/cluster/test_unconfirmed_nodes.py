@@ -34,7 +34,7 @@ def isolated(monkeypatch):
             step(core, message)
 
     monkeypatch.setattr(RaftCore, "step", step_unless_lost)
-    monkeypatch.setattr("raftstorage.client.cluster.cluster.QUORUM_TIMEOUT_SECONDS", 0.2)
+    monkeypatch.setattr("raftstorage.client.cluster.opening.QUORUM_TIMEOUT_SECONDS", 0.2)
     return isolated
 
 

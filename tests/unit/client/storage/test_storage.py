@@ -314,7 +314,7 @@ def test_reads_skip_silent_and_lagging_replicas(mock_cluster: Any, storage: Any)
 def test_reads_without_a_leader(
     mock_cluster: Any, registry: CollectorRegistry, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("raftstorage.client.cluster.cluster.QUORUM_TIMEOUT_SECONDS", 0.3)
+    monkeypatch.setattr("raftstorage.client.cluster.opening.QUORUM_TIMEOUT_SECONDS", 0.3)
     tid = mock_cluster.commit_elsewhere(b"\0" * 7 + b"\1")
     run_in_loop(lambda: setattr(mock_cluster, "leader", 0))
     mock_cluster.stop(1, 2)

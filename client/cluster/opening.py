@@ -1,0 +1,132 @@
+"""Opens a client: introduces it, waits for a node, and chooses the tid at which its invalidations start."""
+
+from __future__ import annotations
+
+import logging
+import os
+import secrets
+import socket
+import sys
+import threading
+import time
+from collections.abc import Callable
+from pathlib import Path
+from typing import Protocol, TypeVar
+
+from raftstorage.client.errors import CacheResumeFailed, ClientDisconnected
+from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.tids import Z64
+from raftstorage.proto.util.text import sanitize_text
+
+from .snapshots.invalidations import InvalidationQueue
+from .streams.replicas import Replicas
+
+log = logging.getLogger(__name__)
+
+T = TypeVar("T")
+
+CONNECT_WARNING_SECONDS = 3.0  # `open` logs a warning if no node is reachable after this time
+OTHER_SITE_TIMEOUT_SECONDS = 2.0  # how long `open` waits to learn if the other site was promoted
+QUORUM_TIMEOUT_SECONDS = 5.0  # how long `open` waits for a leader before it continues without one
+#: See `Hello.process_token`. A forked child inherits the token and is distinguished by its pid.
+_PROCESS_TOKEN = secrets.randbits(64)
+
+
+def build_client_info(name: str, *, could_serve: bool) -> pb.Hello:
+    """Return the client information that is merged into every Hello.
+
+    `name` is the application's name for the storage.
+    """
+    script = Path(next(iter(getattr(sys, "argv", ())), ""))  # an embedded interpreter has no argv
+    program = script.parent.name if script.name == "__main__.py" else script.name
+    return pb.Hello(
+        name=sanitize_text(name),
+        host=sanitize_text(socket.gethostname()),
+        process=os.getpid(),
+        process_token=_PROCESS_TOKEN,
+        program=sanitize_text(program),
+        could_serve=could_serve,
+    )
+
+
+class ClusterCalls(Protocol):
+    """The part of `Cluster` that an `Opener` needs."""
+
+    invalidations: InvalidationQueue
+
+    def run_in_loop(self, function: Callable[[], T]) -> T: ...
+    def read_point(self, timeout: float) -> bytes: ...
+    def describe_connected(self) -> str: ...
+    def describe_unreachable(self) -> str: ...
+
+
+class Opener:
+    """Starts a client's streams and its invalidation queue. Use it from any thread except the loop thread.
+
+    `replicas_changed` is set when a replica connects or refuses the client. `name` names the queue's thread.
+    """
+
+    def __init__(
+        self,
+        cluster: ClusterCalls,
+        replicas: Replicas,
+        replicas_changed: threading.Event,
+        name: str,
+        delivery_timeout: float,
+    ) -> None:
+        self._cluster = cluster
+        self._replicas = replicas
+        self._replicas_changed = replicas_changed
+        self._name = name
+        self._delivery_timeout = delivery_timeout
+
+    def open(self, timeout: float, since: bytes | None, history: str, epoch: bytes) -> None:
+        """See `Cluster.open`."""
+        deadline = time.monotonic() + timeout
+        if since is not None:
+            self._cluster.run_in_loop(lambda: self._replicas.resume(since, history, epoch))
+            self._cluster.invalidations.start(since, self._name)
+        self._cluster.run_in_loop(self._replicas.start)
+        self._wait_for_first_node(deadline)
+        wait = max(0.2, min(QUORUM_TIMEOUT_SECONDS, deadline - time.monotonic()))
+        try:
+            tid = self._cluster.read_point(wait)
+        except ClientDisconnected:
+            log.warning(
+                "no leader responded; starting from the state of %s, which may be stale",
+                self._cluster.describe_connected(),
+            )
+            tid = Z64
+        if since is None:
+            self._cluster.invalidations.start(
+                self._cluster.run_in_loop(lambda: self._replicas.begin(tid)), self._name
+            )
+        else:
+            newest = max(tid, self._cluster.run_in_loop(self._replicas.max_applied_tid))
+            if newest < since:
+                raise CacheResumeFailed(f"no reachable replica has applied transaction {since.hex()}")
+            self._cluster.invalidations.wait_for(newest, self._delivery_timeout)
+        self._cluster.invalidations.opened_at = max(tid, self._cluster.invalidations.latest)
+
+    def _wait_for_first_node(self, deadline: float) -> None:
+        """Wait until a node is connected, and then briefly for the other site to respond."""
+        started = time.monotonic()
+        warn_at = started + CONNECT_WARNING_SECONDS
+        other_site_deadline = min(started + OTHER_SITE_TIMEOUT_SECONDS, deadline)
+        while True:
+            self._replicas_changed.clear()
+            reached, is_probed = self._cluster.run_in_loop(
+                lambda: (self._replicas.has_connection(), self._replicas.sites.is_other_site_probed())
+            )
+            now = time.monotonic()
+            if reached and (is_probed or now >= other_site_deadline):
+                return
+            if now >= deadline:
+                raise ClientDisconnected(f"no node could be reached: {self._cluster.describe_unreachable()}")
+            if now >= warn_at:
+                warn_at = deadline
+                how_long = f"for another {deadline - now:.0f} s" if deadline - now < 86_400 else "indefinitely"
+                log.warning(
+                    "no node is reachable yet, retrying %s: %s", how_long, self._cluster.describe_unreachable()
+                )
+            self._replicas_changed.wait((other_site_deadline if reached else min(warn_at, deadline)) - now)
