@@ -82,31 +82,38 @@ class Opener:
 
     def open(self, timeout: float, since: bytes | None, history: str, epoch: bytes) -> None:
         """See `Cluster.open`."""
+        cluster = self._cluster
+        invalidations = cluster.invalidations
         deadline = time.monotonic() + timeout
         if since is not None:
-            self._cluster.run_in_loop(lambda: self._replicas.resume(since, history, epoch))
-            self._cluster.invalidations.start(since, self._name)
-        self._cluster.run_in_loop(self._replicas.start)
+            cluster.run_in_loop(lambda: self._replicas.resume(since, history, epoch))
+            invalidations.start(since, self._name)
+        cluster.run_in_loop(self._replicas.start)
         self._wait_for_first_node(deadline)
-        wait = max(0.2, min(QUORUM_TIMEOUT_SECONDS, deadline - time.monotonic()))
-        try:
-            tid = self._cluster.read_point(wait)
-        except ClientDisconnected:
-            log.warning(
-                "no leader responded; starting from the state of %s, which may be stale",
-                self._cluster.describe_connected(),
-            )
-            tid = Z64
+        read_point = self._fetch_read_point(deadline)
         if since is None:
-            self._cluster.invalidations.start(
-                self._cluster.run_in_loop(lambda: self._replicas.begin(tid)), self._name
-            )
+            first_tid = cluster.run_in_loop(lambda: self._replicas.begin(read_point))
+            invalidations.start(first_tid, self._name)
         else:
-            newest = max(tid, self._cluster.run_in_loop(self._replicas.max_applied_tid))
-            if newest < since:
-                raise CacheResumeFailed(f"no reachable replica has applied transaction {since.hex()}")
-            self._cluster.invalidations.wait_for(newest, self._delivery_timeout)
-        self._cluster.invalidations.opened_at = max(tid, self._cluster.invalidations.latest)
+            self._catch_up(since, read_point)
+        invalidations.opened_at = max(read_point, invalidations.latest)
+
+    def _fetch_read_point(self, deadline: float) -> bytes:
+        """Return the latest committed tid, or Z64 if no leader responds soon."""
+        seconds = max(0.2, min(QUORUM_TIMEOUT_SECONDS, deadline - time.monotonic()))
+        try:
+            return self._cluster.read_point(seconds)
+        except ClientDisconnected:
+            connected = self._cluster.describe_connected()
+            log.warning("no leader responded; starting from the state of %s, which may be stale", connected)
+            return Z64
+
+    def _catch_up(self, since: bytes, read_point: bytes) -> None:
+        """Deliver the invalidations that a persistent cache has missed after `since`."""
+        newest = max(read_point, self._cluster.run_in_loop(self._replicas.max_applied_tid))
+        if newest < since:
+            raise CacheResumeFailed(f"no reachable replica has applied transaction {since.hex()}")
+        self._cluster.invalidations.wait_for(newest, self._delivery_timeout)
 
     def _wait_for_first_node(self, deadline: float) -> None:
         """Wait until a node is connected, and then briefly for the other site to respond."""
