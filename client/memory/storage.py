@@ -21,7 +21,7 @@ from raftstorage.client.routing.payload import Record
 from raftstorage.client.storage.base import BaseStorage
 from raftstorage.client.storage.blob_staging import BlobReader
 from raftstorage.client.storage.commit.committer import check_not_nested
-from raftstorage.client.storage.commit.tpc import build_header
+from raftstorage.client.storage.commit.header import build_header
 from raftstorage.client.storage.errors import OpenedBeforeFork
 from raftstorage.client.storage.history.transaction_reader import CommittedTransaction
 from raftstorage.client.storage.history.undo import Undo, describe

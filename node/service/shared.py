@@ -21,7 +21,7 @@ from raftstorage.node.service.reads.scheduler import MAX_PARKED, ReadBarriers
 from raftstorage.node.service.reads.tier_reader import TierReader
 from raftstorage.node.service.session import TOTAL_QUEUE_BYTES, ClientSession
 from raftstorage.node.service.settings import ServiceSettings
-from raftstorage.node.service.writes.handlers import MAX_DEFERRED_BYTES
+from raftstorage.node.service.writes.deferred import MAX_DEFERRED_BYTES
 from raftstorage.node.transactions.joint import JointCommits
 from raftstorage.node.transactions.oids import MAX_WAITING
 from raftstorage.node.transactions.reservations import MAX_RESERVATIONS

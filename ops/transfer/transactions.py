@@ -8,7 +8,7 @@ from copy import copy as shallow_copy
 from typing import Any
 
 from raftstorage.client.storage.commit.gaps import PACKED_STATUSES
-from raftstorage.client.storage.commit.tpc import as_bytes, extension_bytes
+from raftstorage.client.storage.commit.header import as_bytes, extension_bytes
 from raftstorage.ops.oid_map import OidMap
 from raftstorage.ops.output.errors import CommandError
 from raftstorage.proto import MAX_METADATA_BYTES

@@ -12,7 +12,7 @@ from contextlib import suppress
 from itertools import takewhile
 from typing import Any
 
-from raftstorage.client.storage.commit.tpc import as_bytes, extension_bytes
+from raftstorage.client.storage.commit.header import as_bytes, extension_bytes
 from raftstorage.proto.records import is_wrapped
 from raftstorage.proto.tids import next_tid
 from ZODB.FileStorage.format import DATA_HDR_LEN, TRANS_HDR_LEN

@@ -25,7 +25,7 @@ from raftstorage.node.engine.store import rocksdb
 from raftstorage.node.peers.stream import MAX_QUEUE_BYTES
 from raftstorage.node.replica.admission import MAX_QUEUED_WRITES, NEW_WRITES_LIMIT
 from raftstorage.node.service.settings import DEFAULT_CALL_LIMIT
-from raftstorage.node.service.writes.handlers import MAX_DEFERRED_BYTES
+from raftstorage.node.service.writes.deferred import MAX_DEFERRED_BYTES
 from raftstorage.node.wal import wal
 from raftstorage.ops.local import LocalCluster
 

@@ -26,7 +26,7 @@ from raftstorage.client.routing.history import ClientHistory, EpochMark
 from raftstorage.client.routing.retry import Response
 from raftstorage.node.service.rollback_detection import add_epochs
 from raftstorage.node.service.session import ClientSession
-from raftstorage.node.service.writes.handlers import DeferredRequests
+from raftstorage.node.service.writes.deferred import DeferredRequests
 from raftstorage.node.transactions.coordinator import Coordinator
 from raftstorage.proto import EPOCHS_LEVEL, MAX_PART_BYTES, PROTOCOL_VERSION
 from raftstorage.proto import storage_pb2 as pb

@@ -6,7 +6,7 @@ import pickle
 from types import SimpleNamespace
 
 import pytest
-from raftstorage.client.storage.commit.tpc import build_header
+from raftstorage.client.storage.commit.header import build_header
 from raftstorage.client.storage.errors import InvalidRequest
 from raftstorage.proto import MAX_METADATA_BYTES
 from raftstorage.proto import storage_pb2 as pb

@@ -12,7 +12,7 @@ import ZODB
 import ZODB.config
 from persistent.TimeStamp import TimeStamp
 from raftstorage.client import ClientStorage
-from raftstorage.client.storage.commit import tpc
+from raftstorage.client.storage.commit import header
 from raftstorage.node.service import validation
 from raftstorage.ops.output.errors import CommandError
 from raftstorage.ops.transfer.transactions import may_be_truncated, transaction_metadata, truncate_metadata
@@ -77,7 +77,7 @@ def test_a_database_with_over_long_descriptions_can_be_exported(
     tmp_path: Path, db_address: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Earlier versions accepted one byte more than fits in a Data.fs."""
-    for module in (tpc, validation):
+    for module in (header, validation):
         monkeypatch.setattr(module, "MAX_METADATA_BYTES", 65_536)
     add(ClientStorage(db_address), "before", "d" * 65_536)
     out = tmp_path / "out.fs"
