@@ -155,14 +155,14 @@ REQUESTS: Mapping[str, RequestType[Components]] = {
         lambda node: node.writes.allocate_oids, validation.check_allocate_oids, not_leader, writes=True
     ),
     "part": RequestType(
-        lambda node: node.writes.part, validation.check_transaction_id, payload_fields=("transaction",)
+        lambda node: node.writes.parts.receive, validation.check_transaction_id, payload_fields=("transaction",)
     ),
     "blob_chunk": RequestType(
-        lambda node: node.writes.blob_chunk, validation.check_blob_chunk, not_leader,
+        lambda node: node.writes.blobs.blob_chunk, validation.check_blob_chunk, not_leader,
         writes=True, payload_fields=("data",),
     ),
     "discard_uploads": RequestType(
-        lambda node: node.writes.discard_uploads, validation.check_discard_uploads, _aborted
+        lambda node: node.writes.blobs.discard_uploads, validation.check_discard_uploads, _aborted
     ),
     "vote": RequestType(
         lambda node: node.writes.begin, validation.check_commit, not_leader,

@@ -4,7 +4,7 @@ import asyncio
 from unittest import mock
 
 import pytest
-from raftstorage.node.service.writes import handlers
+from raftstorage.node.service.writes import blobs, handlers, part_receiver
 from raftstorage.node.transactions.write_hold import HOLD_LEASE_SECONDS
 from raftstorage.proto import IN_PLACE_LEVEL, OID_SKIP_LEVEL
 from raftstorage.proto import storage_pb2 as pb
@@ -38,7 +38,12 @@ def test_writers_stay_out_while_the_restore_sends_data(call, renews):
         async with world(level=lambda: IN_PLACE_LEVEL) as env:
             operator, writer = await hello(env), await hello(env)
             # This mock clock is so far ahead that the node's ticks expire nothing.
-            with mock.patch.object(handlers, "now", return_value=asyncio.get_running_loop().time() + 3600) as now:
+            now = mock.Mock(return_value=asyncio.get_running_loop().time() + 3600)
+            with (
+                mock.patch.object(handlers, "now", now),
+                mock.patch.object(blobs, "now", now),
+                mock.patch.object(part_receiver, "now", now),
+            ):
                 assert (await operator.ask(hold_writers=pb.HoldWriters())).writers_held.is_drained
                 now.return_value += 0.75 * HOLD_LEASE_SECONDS
                 request_id = await operator.send(**call)

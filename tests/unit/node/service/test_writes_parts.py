@@ -143,7 +143,7 @@ async def test_votes_are_bounded_in_bytes() -> None:
 @run
 async def test_parts_are_dropped_on_disconnect_timeout_and_leadership_loss() -> None:
     async with world(ServiceSettings(lease_ms=200)) as env:
-        assembler = env.service._writes._assembler
+        assembler = env.service._writes.parts.assembler
         client, watcher = env.connect(), env.connect()
         await client.hello()
         await watcher.hello()
@@ -185,7 +185,7 @@ async def test_a_read_only_session_cannot_send_parts() -> None:
         await client.hello(read_only=True)
         (number,) = await client.send_parts(A, split_transaction(change(1), [1])[0])
         assert (await client.answer(number)).failure.reason == pb.READ_ONLY
-        assert not env.service._writes._assembler.size
+        assert not env.service._writes.parts.assembler.size
 
 
 @run

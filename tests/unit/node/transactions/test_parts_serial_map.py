@@ -50,7 +50,7 @@ def test_a_node_frees_the_map_however_the_transaction_ends(monkeypatch: pytest.M
         async with world() as env:
             client = env.connect()
             await client.hello()
-            assembler = env.service._writes._assembler
+            assembler = env.service._writes.parts.assembler
 
             async def freed(count: int) -> None:
                 pieces = assembler.free_queue.shards

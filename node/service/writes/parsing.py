@@ -1,0 +1,44 @@
+"""Parses and validates the bodies of votes, commits and parts for one database."""
+
+from __future__ import annotations
+
+from raftstorage.node.engine.commits.validation import check_oid_limit
+from raftstorage.node.engine.types import CommandRejected
+from raftstorage.node.replica.database import DatabaseDriver
+from raftstorage.node.service.settings import ServiceSettings
+from raftstorage.node.service.validation import (
+    check_level,
+    parse_part,
+    parse_transaction,
+)
+from raftstorage.node.transactions.errors import failure
+from raftstorage.node.transactions.parts import (
+    ParseResult,
+)
+from raftstorage.proto import storage_pb2 as pb
+
+
+class TransactionParser:
+    """Checks a body against the node's limits, the cluster's feature level and the database's range of oids."""
+
+    def __init__(self, driver: DatabaseDriver, limits: ServiceSettings) -> None:
+        self._driver = driver
+        self._limits = limits
+
+    def parse_transaction(self, body: bytes) -> ParseResult:
+        level = self._driver.level
+        return self._check_supported(parse_transaction(body, self._limits, level), level)
+
+    def parse_part(self, body: bytes) -> ParseResult:
+        return self._check_supported(parse_part(body, self._limits), self._driver.level)
+
+    def _check_supported(self, parsed: ParseResult, level: int) -> ParseResult:
+        """Return `parsed`, or a failure if it uses a feature that not all members, or this database, support."""
+        if isinstance(parsed, pb.Failure):
+            return parsed
+        if self._driver.number:  # refuse at the vote what would otherwise fail only when the commit is applied
+            try:
+                check_oid_limit(parsed.records, self._driver.engine.state.oid_limit)
+            except CommandRejected as error:
+                return failure(pb.INVALID, str(error))
+        return check_level(parsed.records, level) or parsed
