@@ -73,10 +73,12 @@ def run_reader(done: Any) -> list[Period]:
 def rebuild_catalog() -> tuple[Period, int]:
     """Clear and rebuild the catalog. Return the period of the commit, and its number of records."""
     import Zope2
+    from Products.CMFCore.indexing import processQueue
 
     db = Zope2.bobo_application._db
     with closing(db.open()) as connection, site.act_as_administrator(connection.root()["Application"]) as app:
         site.enter_site(app).portal_catalog.clearFindAndRebuild()
+        processQueue()  # otherwise the indexing would count as part of the commit
         transaction.savepoint(optimistic=True)
         records = len(connection._savepoint_storage.index)
         began_at = time.monotonic()
