@@ -481,6 +481,8 @@ class PartAssembler:
 
         Returns None if `count` is 0, and a failure if the parts were rejected or are missing.
         """
+        if not count and not self._owners:
+            return None
         # Only a deferred request, or one on a direct stream, can arrive during a flush. The sync may still fail.
         if count and self.find_spool_to_flush(owner, transaction_id) is not None:
             return busy("the leader is still writing the transaction's parts; try again", retry_after_ms=0)

@@ -7,19 +7,13 @@ from raftstorage.node.service.responses import Responder
 from raftstorage.node.service.session import now
 from raftstorage.node.service.settings import ServiceSettings
 from raftstorage.node.service.tier import TierHandlers
-from raftstorage.node.service.validation import (
-    parse_carried_blobs,
-    unsupported,
-)
+from raftstorage.node.service.validation import parse_carried_blobs, unsupported
 from raftstorage.node.service.writes.admission import AdmissionControl
 from raftstorage.node.service.writes.quota import QuotaGuard
 from raftstorage.node.transactions.coordinator import Coordinator
 from raftstorage.node.transactions.errors import failure
 from raftstorage.node.transactions.uploads import UploadScheduler
-from raftstorage.proto import (
-    DISCARD_UPLOADS_LEVEL,
-    HISTORY_LEVEL,
-)
+from raftstorage.proto import DISCARD_UPLOADS_LEVEL, HISTORY_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.carried_blobs import CarriedBlob
 
@@ -73,7 +67,10 @@ class BlobHandlers:
         upload_size = self._driver.engine.blobs.upload_size
         blobs = {oid: each for oid, each in blobs.items() if upload_size(each.upload_id) != len(each.data)}
         largest = max((len(each.data) for each in blobs.values()), default=0)
-        return None if blobs and self._reject_blob_data(responder, largest, is_voted=is_voted) else blobs
+        if blobs and self._reject_blob_data(responder, largest, is_voted=is_voted):
+            return None
+        self._admission.metrics.blob_bytes["received"] += sum(len(each.data) for each in blobs.values())
+        return blobs
 
     def _reject_blob_data(self, responder: Responder, blob_bytes: int, *, is_voted: bool = False) -> bool:
         """Reject a chunk, or a request that carries blobs, if the leader cannot accept more blob data.

@@ -8,9 +8,7 @@ from raftstorage.node.raft.types import NotLeader
 from raftstorage.node.replica.database import DatabaseDriver
 from raftstorage.node.service.writes.admission import AdmissionControl
 from raftstorage.node.transactions.fragment_writer import FragmentWriter
-from raftstorage.proto import (
-    INTERLEAVED_LEVEL,
-)
+from raftstorage.proto import INTERLEAVED_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 
 #: Number of empty entries that an idle leader proposes per tick to clean up orphaned fragments.

@@ -6,15 +6,9 @@ from raftstorage.node.engine.commits.validation import check_oid_limit
 from raftstorage.node.engine.types import CommandRejected
 from raftstorage.node.replica.database import DatabaseDriver
 from raftstorage.node.service.settings import ServiceSettings
-from raftstorage.node.service.validation import (
-    check_level,
-    parse_part,
-    parse_transaction,
-)
+from raftstorage.node.service.validation import check_level, parse_part, parse_transaction
 from raftstorage.node.transactions.errors import failure
-from raftstorage.node.transactions.parts import (
-    ParseResult,
-)
+from raftstorage.node.transactions.parts import ParseResult
 from raftstorage.proto import storage_pb2 as pb
 
 
@@ -25,15 +19,10 @@ class TransactionParser:
         self._driver = driver
         self._limits = limits
 
-    def parse_transaction(self, body: bytes) -> ParseResult:
+    def parse(self, body: bytes, *, is_part: bool = False) -> ParseResult:
+        """Return the body's transaction, or a failure if it is invalid or needs an unavailable feature."""
         level = self._driver.level
-        return self._check_supported(parse_transaction(body, self._limits, level), level)
-
-    def parse_part(self, body: bytes) -> ParseResult:
-        return self._check_supported(parse_part(body, self._limits), self._driver.level)
-
-    def _check_supported(self, parsed: ParseResult, level: int) -> ParseResult:
-        """Return `parsed`, or a failure if it uses a feature that not all members, or this database, support."""
+        parsed = parse_part(body, self._limits) if is_part else parse_transaction(body, self._limits, level)
         if isinstance(parsed, pb.Failure):
             return parsed
         if self._driver.number:  # refuse at the vote what would otherwise fail only when the commit is applied

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from contextlib import AbstractContextManager
+from functools import partial
 
 from raftstorage.node.datadir.disk_space import SpaceLevel
 from raftstorage.node.raft.types import Role
@@ -13,20 +14,12 @@ from raftstorage.node.replica.database import DatabaseDriver
 from raftstorage.node.service.context import NodeContext
 from raftstorage.node.service.responses import Responder, deny_request
 from raftstorage.node.service.session import ClientSession, now
-from raftstorage.node.service.validation import (
-    transaction_size_limit,
-    transaction_too_large,
-)
+from raftstorage.node.service.validation import transaction_size_limit, transaction_too_large
 from raftstorage.node.service.writes.parsing import TransactionParser
 from raftstorage.node.service.writes.quota import QuotaGuard
 from raftstorage.node.transactions.coordinator import Coordinator
 from raftstorage.node.transactions.errors import failure, not_leader
-from raftstorage.node.transactions.parts import (
-    PartAssembler,
-    PartLimits,
-    TransactionParts,
-    spool_failure,
-)
+from raftstorage.node.transactions.parts import PartAssembler, PartLimits, TransactionParts, spool_failure
 from raftstorage.node.transactions.spooling import StreamPauses, SyncedSpool
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.util.files import Spool
@@ -55,7 +48,7 @@ class PartReceiver:
         self._guard = guard
         self._driver = driver
         self._quota = quota
-        self._parser = TransactionParser(driver, limits)
+        self._parse_part = partial(TransactionParser(driver, limits).parse, is_part=True)
         limit = limits.max_transaction_bytes
         self.assembler = PartAssembler(
             PartLimits(
@@ -134,9 +127,7 @@ class PartReceiver:
         ):
             return self.assembler.reject(session, transaction_id, number, problem, now)
         self._driver.pending_io.bytes_written += len(part.transaction)  # the part may be spooled to disk
-        rejection = self.assembler.add(
-            session, transaction_id, number, part.transaction, self._parser.parse_part, now
-        )
+        rejection = self.assembler.add(session, transaction_id, number, part.transaction, self._parse_part, now)
         if rejection is None and self.assembler.size > (
             limit := transaction_size_limit(self._limits, self._driver.level)
         ):
