@@ -159,7 +159,7 @@ class MergeScenario:
         if conduct is Conduct.FREEZES:
             await asyncio.sleep(self._rng.choice((0.5, 1.5, 4.0)))
         elif conduct is Conduct.DIES and connection is not None:
-            connection.reset()
+            connection.dialer.reset()
         elif conduct is Conduct.TRICKLES and connection is not None and isinstance(work.body, LargeBody):
             part = pb.Part(transaction_id=work.transaction_id, transaction=work.body.parts[0])
             until = self._world.now + TRICKLE_SECONDS
