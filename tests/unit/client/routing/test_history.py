@@ -111,7 +111,7 @@ def test_a_stream_must_have_the_last_transaction(stream_tid, tids, when_started,
         pytest.param(b"other", 20, 30, 0, False, id="a new leader"),
         pytest.param(b"other", 19, 20, 0, True, id="an equal tid"),
         pytest.param(b"other", 5, 6, 0, True, id="in an earlier epoch"),
-        pytest.param(b"first", 5, 11, 0, True, id="an epoch that went on elsewhere"),
+        pytest.param(b"first", 5, 11, 0, True, id="an epoch that continued elsewhere"),
         pytest.param(b"other", 10, 30, 20, False, id="the handshake has decided"),
     ],
 )
