@@ -25,7 +25,7 @@ from contextlib import ExitStack, closing, suppress
 import pytest
 from raftstorage.client import ClientStorage
 from raftstorage.client.cluster.catalog import Catalog
-from raftstorage.client.cluster.streams import dialer, session
+from raftstorage.client.cluster.streams import dialer
 from raftstorage.client.cluster.streams.paths import PathSearch
 from raftstorage.client.errors import ClientDisconnected
 from raftstorage.client.routing import relays
@@ -103,8 +103,8 @@ def counts(monkeypatch, tls):
     count(dialing, "dial", lambda address: address[1])
     count(Server, "add_connection", lambda *_: "handshakes")
     count(Server, "start_call", lambda *args: args[3][":path"].rpartition("/")[2])
-    count(session.Connection, "_open_session", lambda *_: "rounds")
-    count(session.Connection, "_find_relay", lambda *_: "searches")
+    count(dialer.Dialer, "_open_session", lambda *_: "rounds")
+    count(dialer.Dialer, "_find_relay", lambda *_: "searches")
     monkeypatch.setattr(dialing, "ATTEMPT_DELAY_SECONDS", DELAY_SECONDS)
     monkeypatch.setattr(channels, "_next_probes", {})
     monkeypatch.setenv(TLS_VARIABLE, str(tls))
