@@ -96,13 +96,15 @@ class Undo:
         try:
             for page in self._iter_undone_pages():
                 self._add_page(page)
-            self._raise_if_packed(
-                "non-undoable transaction"
-            )  # check last: packed data seems never to have existed
+            # Check this last, because packed data seems never to have existed.
+            self._raise_if_packed("non-undoable transaction")
             if self._failures:
                 failures = [(oid, self._failures[oid]) for oid in self._oids if oid in self._failures]
                 raise POSException.MultipleUndoErrors(failures)
             yield from (self._records[oid] for oid in self._oids if oid in self._records)
+        except POSException.ReadConflictError:  # a pack between two pages has overtaken the reader
+            self._raise_if_packed("non-undoable transaction")
+            raise
         finally:
             if isinstance(self._records, SpooledRecords):
                 self._records.close()

@@ -14,6 +14,7 @@ import ZODB
 from persistent.TimeStamp import TimeStamp
 from raftstorage.client import ClientStorage
 from raftstorage.client.storage.errors import PackedAway
+from raftstorage.client.storage.history import transaction_reader
 from raftstorage.client.storage.history.snapshot_reader import SnapshotReader
 from ZODB import POSException, interfaces
 from ZODB.Connection import TransactionMetaData
@@ -262,21 +263,28 @@ def test_load_at_returns_the_tid_of_a_deletion(storage: ClientStorage) -> None:
     assert storage.loadAt(p64(12345), again) == (None, z64, None)
 
 
-def test_a_pack_overtakes_an_undo(storage: ClientStorage, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The pack removes the revision to restore. The undo must not conclude that the object was new and delete
-    it.
+@pytest.mark.parametrize("page_bytes", [1 << 20, 1], ids=["one page", "between pages"])
+def test_a_pack_overtakes_an_undo(
+    storage: ClientStorage, monkeypatch: pytest.MonkeyPatch, page_bytes: int
+) -> None:
+    """The pack removes the revisions to restore. The undo must not conclude that the objects were new and delete
+    them.
     """
-    oid, before = storage.new_oid(), SnapshotReader.iter_before
-    second = commit(storage, {oid: (commit(storage, {oid: (z64, b"1")}), b"2")})
+    oids = [storage.new_oid() for _ in range(3)]
+    first = commit(storage, dict.fromkeys(oids, (z64, b"1")))
+    second = commit(storage, dict.fromkeys(oids, (first, b"2")))
+    last = commit(storage, {storage.new_oid(): (z64, b"3")})
+    before = SnapshotReader.iter_before
 
     def packed_first(self: SnapshotReader, oids: Any, tid: bytes) -> Any:
-        pack_to(storage, second, gc=False)
+        pack_to(storage, last, gc=False)
         return before(self, oids, tid)
 
+    monkeypatch.setattr(transaction_reader, "PAGE_BYTES", page_bytes)
     monkeypatch.setattr(SnapshotReader, "iter_before", packed_first)
     with pytest.raises(POSException.UndoError, match="non-undoable"):
         undo(storage, second)
-    assert storage.load(oid) == (b"2", second)
+    assert {storage.load(oid) for oid in oids} == {(b"2", second)}
 
 
 # ---- packs -------------------------------------------------------------------------------------------------
