@@ -19,6 +19,7 @@ from raftstorage.node.rpc.limits import MAX_TENANT_BUFFER_BYTES
 from raftstorage.node.service import validation
 from raftstorage.node.service.reads import handlers as find
 from raftstorage.node.service.reads.scheduler import Find, ReadBarriers, ReadScheduler
+from raftstorage.node.service.reads.transaction_pages import read_transactions
 from raftstorage.node.service.reads.warm_list import WarmList, check_report_loads
 from raftstorage.node.service.responses import (
     Handler,
@@ -126,7 +127,7 @@ REQUESTS: Mapping[str, RequestType[Components]] = {
     "history": RequestType(_reads(find.history), validation.check_history),
     "current_records": RequestType(_large_reads(find.current_records), validation.check_current_records),
     "read_transactions": RequestType(
-        _large_reads(find.read_transactions), validation.check_read_transactions, record_metrics=count_page
+        _large_reads(read_transactions), validation.check_read_transactions, record_metrics=count_page
     ),
     "transaction_log": RequestType(_reads(find.transaction_log), validation.check_transaction_log),
     "size": RequestType(_size),

@@ -13,7 +13,7 @@ from raftstorage.client.backup.storage import BackupStorage
 from raftstorage.client.storage.history import transaction_reader
 from raftstorage.client.storage.history.transaction_reader import TransactionReader
 from raftstorage.node.engine.blob_data.blobs import Blobs
-from raftstorage.node.service.reads import handlers
+from raftstorage.node.service.reads import transaction_pages
 from raftstorage.node.service.tier import TierHandlers
 from raftstorage.ops.backups.writer import back_up
 from raftstorage.ops.transfer.clusters import ClusterEndpoint
@@ -47,7 +47,7 @@ def db(tmp_path, downloads):
 
 @pytest.mark.parametrize("node", ["current", "older", "garbling"])
 def test_a_backup_downloads_only_the_blobs_that_pages_do_not_bring(db, downloads, tmp_path, monkeypatch, node):
-    add_blob_data = handlers._add_blob_data
+    add_blob_data = transaction_pages._add_blob_data
 
     def mock_add_blob_data(engine, page, max_bytes):
         if node == "older":
@@ -57,7 +57,7 @@ def test_a_backup_downloads_only_the_blobs_that_pages_do_not_bring(db, downloads
             return (yield from add_blob_data(engine, page, max_bytes))
 
     if node != "current":
-        monkeypatch.setattr(handlers, "_add_blob_data", mock_add_blob_data)
+        monkeypatch.setattr(transaction_pages, "_add_blob_data", mock_add_blob_data)
     location = str(tmp_path / "backup")
     back_up(Archive(open_store(location)), db.storage.cluster)
     assert len(downloads) == (0 if node == "current" else len(CONTENTS))

@@ -18,7 +18,7 @@ from raftstorage.node.engine.store import rocksdb
 from raftstorage.node.engine.store.bounded_scan import ScanPaused
 from raftstorage.node.engine.types import Z64, PackedError
 from raftstorage.node.pack.packer import RECORDS_PER_STEP
-from raftstorage.node.service.reads import handlers
+from raftstorage.node.service.reads import handlers, transaction_pages
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tids import next_tid, previous_tid
 
@@ -170,7 +170,7 @@ def read_objects(writer):
 
 
 def read_transactions(writer):
-    return handlers.read_transactions(
+    return transaction_pages.read_transactions(
         writer.engine, pb.ReadTransactions(with_ids=True, packs_after=0, max_bytes=20_000)
     )
 

@@ -10,6 +10,7 @@ from unittest import mock
 import pytest
 from raftstorage.node.engine.types import EngineError
 from raftstorage.node.service.reads import handlers as read_handlers
+from raftstorage.node.service.reads import transaction_pages
 from raftstorage.node.service.reads.scheduler import ReadScheduler
 from raftstorage.proto import storage_pb2 as pb
 
@@ -33,13 +34,17 @@ def filled() -> MemoryEngine:
     return engine
 
 
+def get_handler(name):
+    return getattr(transaction_pages if name == "read_transactions" else read_handlers, name)
+
+
 async def read(engine: MemoryEngine, **call: Any) -> tuple[pb.Event, int]:
     """Return the response and the number of loop iterations that it took."""
     responses: list[pb.Event] = []
     failed: list[BaseException] = []
     ((name, message),) = call.items()
     scheduler = ReadScheduler(engine, failed.append)
-    over = scheduler.read(getattr(read_handlers, name), message, responses.append)
+    over = scheduler.read(get_handler(name), message, responses.append)
     turns = 0
     while over is not None and not over.done() and not failed:
         await asyncio.sleep(0)
@@ -199,7 +204,7 @@ async def test_a_pack_removes_a_large_record_while_it_is_being_read() -> None:
         responses: list[pb.Event] = []
         failed: list[BaseException] = []
         request = ReadScheduler(engine, failed.append)
-        over = request.read(getattr(read_handlers, name), message, responses.append)
+        over = request.read(get_handler(name), message, responses.append)
         await asyncio.sleep(0)
         feed(engine, pb.Command(pack=pb.PackCommand(pack_id=b"p" * 16, tid=p64(20))).SerializeToString())
         while engine.packs.pack_step(100):
@@ -219,7 +224,9 @@ def test_a_read_that_outlives_its_store_logs_no_error(has_begun: bool, caplog: p
         response: asyncio.Future[pb.Event] = asyncio.get_running_loop().create_future()
         if not has_begun:
             engine.state.time_budget.reads.defer(int)  # the lane has no time, so the read is parked
-        scheduler.read(read_handlers.read_transactions, pb.ReadTransactions(start=p64(2000)), response.set_result)
+        scheduler.read(
+            transaction_pages.read_transactions, pb.ReadTransactions(start=p64(2000)), response.set_result
+        )
         scheduler.close()
         engine.state.store.close()
         assert (await response).failure.reason == pb.STOPPING
@@ -300,7 +307,7 @@ def test_only_a_response_that_cannot_be_sent_is_refused(name: str, request_: Any
     engine = MemoryEngine()
     feed(engine, *in_fragments(p64(2) * 2, 2, change(*range(100, 130), size=100_000)))
     feed(engine, *in_fragments(p64(3) * 2, 3, change(9, size=3_000_000)))
-    handler = getattr(read_handlers, name)
+    handler = get_handler(name)
     assert finish(handler(engine, request_, max_bytes=3_100_000)).ByteSize() > 3_000_000
     failure = finish(handler(engine, request_, max_bytes=2_900_000)).failure
     assert failure.reason == pb.TOO_LARGE and what in failure.message
@@ -312,5 +319,5 @@ def test_the_transactions_before_a_record_that_cannot_be_sent_are_returned(in_pi
     feed(engine, *in_fragments(p64(2) * 2, 2, change(8)))
     feed(engine, *in_fragments(p64(3) * 2, 3, change(9, size=3_000_000)))
     request = pb.ReadTransactions(in_pieces=in_pieces)
-    page = finish(read_handlers.read_transactions(engine, request, max_bytes=2_000_000)).transactions
+    page = finish(transaction_pages.read_transactions(engine, request, max_bytes=2_000_000)).transactions
     assert ([each.tid for each in page.transactions], page.more) == ([p64(2)], True)

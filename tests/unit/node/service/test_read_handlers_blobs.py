@@ -6,7 +6,8 @@ import os
 
 import pytest
 from raftstorage.node.engine.schema import blob_key
-from raftstorage.node.service.reads.handlers import SLICE_BYTES, read_transactions
+from raftstorage.node.service.reads.handlers import SLICE_BYTES
+from raftstorage.node.service.reads.transaction_pages import read_transactions
 from raftstorage.proto import BLOB_CHUNK_BYTES
 from raftstorage.proto import storage_pb2 as pb
 

@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from raftstorage.client.storage.history.transaction_reader import TransactionReader
 from raftstorage.node.engine.copies.subscriptions import Subscriptions
-from raftstorage.node.service.reads import handlers as read_handlers
+from raftstorage.node.service.reads import transaction_pages
 from raftstorage.proto import PIECES_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tids import next_tid
@@ -71,7 +71,7 @@ class Site:
 
 
 def answer(engine: MemoryEngine, request: pb.ReadTransactions) -> pb.Event:
-    steps = read_handlers.read_transactions(engine, request)
+    steps = transaction_pages.read_transactions(engine, request)
     while True:
         try:
             next(steps)
@@ -125,7 +125,7 @@ def test_a_reader_receives_each_pack_event_once_and_in_order(steps: list[tuple[A
     site, reader = Site(), Reader()
     site.order(subscribe=pb.SubscribeCommand(subscribe=pb.Subscribe(name="copy", tid=bytes(8)), stamp=1))
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(read_handlers, "PAGE_BYTES", 60)  # limits the pack events per response
+        patch.setattr(transaction_pages, "PAGE_BYTES", 60)  # limits the pack events per response
         for step, *how in steps:
             match step:
                 case "say":
@@ -165,7 +165,7 @@ def test_no_transaction_is_delivered_after_a_later_pack(monkeypatch: pytest.Monk
     cluster: Any = SimpleNamespace(
         limits=pb.Welcome(level=PIECES_LEVEL), read=lambda call, at_least: answer(next(answering), call.message)
     )
-    monkeypatch.setattr(read_handlers, "PAGE_BYTES", 1)  # limits the pack events per response
+    monkeypatch.setattr(transaction_pages, "PAGE_BYTES", 1)  # limits the pack events per response
     pages = TransactionReader(cluster, p64(30), on_pack="continue").pages(p64(1), p64(30), packs_after=0)
     got = [([each.tid for each in page.transactions], [each.after for each in page.packs]) for page in pages]
     assert got == [([p64(10)], [p64(20)]), ([p64(30)], [p64(20)])]

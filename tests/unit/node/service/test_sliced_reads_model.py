@@ -11,7 +11,7 @@ from itertools import islice
 import pytest
 from raftstorage.node.engine.reads import reader
 from raftstorage.node.engine.types import append_page
-from raftstorage.node.service.reads import handlers
+from raftstorage.node.service.reads import handlers, transaction_pages
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tids import next_tid
 
@@ -24,7 +24,7 @@ from tests.unit.node.engine.random_commands import generate_commands
 def read_transactions(engine, **fields):
     request, found = pb.ReadTransactions(**fields), []
     while True:
-        response = finish(handlers.read_transactions(engine, request)).transactions
+        response = finish(transaction_pages.read_transactions(engine, request)).transactions
         append_page(found, response.transactions[:], request.position)
         if not response.more:
             return found
@@ -68,7 +68,7 @@ def test_time_changes_no_read(request, monkeypatch, spent_share, page_seconds):
             expected = read_everything(engine, seed)
             budget.deadline = 1 - spent_share
             with monkeypatch.context() as patch:
-                patch.setattr(handlers, "MAX_PAGE_SECONDS", page_seconds)
+                patch.setattr(transaction_pages, "MAX_PAGE_SECONDS", page_seconds)
                 assert read_everything(engine, seed) == expected
     assert expected[0]
 
@@ -127,7 +127,7 @@ def test_a_page_announces_the_commits_that_arrive_while_its_ids_are_read(fields,
     engine = MemoryEngine()
     feed(engine, *commit(10, change(1)))
     engine.state.time_budget.deadline = -1
-    steps = handlers.read_transactions(engine, pb.ReadTransactions(**fields))
+    steps = transaction_pages.read_transactions(engine, pb.ReadTransactions(**fields))
     page = finish(steps, after_step=lambda: feed(engine, *commit(20, change(2)))).transactions
     assert ([each.tid for each in page.transactions], page.more) == (list(map(p64, tids)), has_more)
     assert all(bool(each.transaction_id) == ("with_ids" in fields) for each in page.transactions)

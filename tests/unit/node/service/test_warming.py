@@ -18,7 +18,7 @@ from raftstorage.node.engine.databases import Databases
 from raftstorage.node.engine.store import rocksdb
 from raftstorage.node.engine.store.rocksdb import RocksStore
 from raftstorage.node.engine.types import EngineError, append_page
-from raftstorage.node.service.reads import handlers, warming
+from raftstorage.node.service.reads import transaction_pages, warming
 from raftstorage.node.service.reads.scheduler import ReadScheduler
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tids import next_tid
@@ -88,7 +88,7 @@ def node(request, tmp_path, monkeypatch):
 
 async def read_page(node, request):
     response = asyncio.get_running_loop().create_future()
-    node.reads.read(handlers.read_transactions, request, response.set_result)
+    node.reads.read(transaction_pages.read_transactions, request, response.set_result)
     return await response
 
 
@@ -151,7 +151,7 @@ async def test_the_reads_of_transaction_ids_count_towards_a_pages_second(node, m
 
 @run
 async def test_many_copies_finish_while_the_threads_hang_and_their_queue_stays_bounded(node, monkeypatch):
-    monkeypatch.setattr(handlers, "MAX_PAGE_SECONDS", 0.05)
+    monkeypatch.setattr(transaction_pages, "MAX_PAGE_SECONDS", 0.05)
     node.disk.on_warming, store, batches, warm = node.disk.hang, node.databases.shared.store, [], RocksStore.warm
 
     def record(*arguments):
@@ -243,7 +243,7 @@ async def test_cold_pages_match_a_model_of_commits_and_packs(request, tmp_path, 
                 engine.packs.pack_step(rng.choice([1, 100, 10_000]))
                 model = list({each[2]: each for each in model}.values())
             disk.warmed.clear()
-            monkeypatch.setattr(handlers, "MAX_PAGE_SECONDS", rng.choice([0, 0.02, 1]))
+            monkeypatch.setattr(transaction_pages, "MAX_PAGE_SECONDS", rng.choice([0, 0.02, 1]))
             monkeypatch.setattr(warming, "GROUP_RECORDS", rng.choice([3, 50, 256]))
             options = {"in_pieces": rng.random() < 0.7, "max_bytes": rng.choice([500, 1 << 20])}
             found, _ = await copy(node, with_ids=True, **options)
