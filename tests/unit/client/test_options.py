@@ -55,6 +55,21 @@ def test_an_invalid_value_is_rejected_before_anything_is_created(name, value, tm
     assert not list(tmp_path.iterdir())
 
 
+@pytest.mark.parametrize(
+    ("address", "options", "message"),
+    [
+        ("embedded:db", {"token": "secret"}, "are for clusters"),
+        ("NODE", {"exclusive": True}, "exclusive is for embedded databases"),
+        ("NODE", {"other_site_tls": "tls"}, "without other_site"),
+    ],
+)
+def test_an_option_that_cannot_apply_is_rejected(address, options, message, nobody, tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    with pytest.raises(ValueError, match=message):
+        ClientStorage(address.replace("NODE", nobody), **options)
+    assert not list(tmp_path.iterdir())
+
+
 def test_uris_and_configuration_files_are_validated(tmp_path):
     with pytest.raises(ValueError, match="commit_timeout must be"):
         client.open(f"raftstorage+embedded://{tmp_path}?commit_timeout=0")

@@ -191,3 +191,14 @@ def test_a_leader_reports_seen_directory_ids_before_the_membership_has_them(tmp_
             assert (await admin.Members(pb.MembersRequest(), Context())).leader_id == 0
 
     run(work())
+
+
+def test_status_lists_the_peers_and_the_databases_that_have_no_service_yet(tmp_path: Path) -> None:
+    async def work() -> None:
+        async with Cluster(tmp_path, 3) as cluster:
+            admin = await service(cluster)
+            reply = await admin.Status(pb.StatusRequest(databases=True), Context())
+            assert {peer.node_id for peer in reply.peers} == {1, 2, 3} - {reply.node_id}
+            assert len(reply.databases) == 1 and not reply.holds
+
+    run(work())
