@@ -1,8 +1,20 @@
-"""Builds the response to ReadTransactions: one page of the committed transactions."""
+"""Builds the response to ReadTransactions: one page of the committed transactions.
+
+A page is read in slices, between which the event loop runs. It ends at the first of these:
+
+- The scan reaches `request.stop`, or the latest transaction.
+- The page is full: its bytes are used up, or it is not empty and `MAX_PAGE_SECONDS` have passed.
+- A slice begins with a transaction that has a record too large for any response, and the client cannot load that
+  record separately. If the page has no earlier transaction, the request is refused.
+
+A page may thus end inside a transaction, and the response says where to continue. An old client, which does not
+set `in_pieces`, cannot continue there: see `_keep_transactions_whole`. Finally, `_add_packs` shortens a page whose
+pack events do not fit. `more` in the response says whether the client must ask for another page.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Generator
+from collections.abc import Awaitable, Generator, Iterator
 from contextlib import suppress
 
 from raftstorage.node.engine.engine import Engine
@@ -28,77 +40,177 @@ MAX_PAGE_SECONDS = 1.0
 TRANSACTION_ID_BYTES = 18
 
 
+class _RequestRefused(Exception):
+    """The page cannot be sent. `event` is the failure that the client gets instead."""
+
+    def __init__(self, event: pb.Event) -> None:
+        super().__init__()
+        self.event = event
+
+
 def read_transactions(engine: Engine, request: pb.ReadTransactions, max_bytes: int = MAX_MESSAGE_BYTES) -> Steps:
-    left = min(request.max_bytes or PAGE_BYTES, MAX_PAGE_BYTES)
-    limit = SLICE_BYTES if request.leaves_large else max_bytes
-    # Older clients cannot accept a transaction that is split across responses. For them, a response may exceed the
-    # size limit, but only if it contains a single transaction.
-    whole = not request.in_pieces
-    blob_limit = BLOB_CHUNK_BYTES if request.with_small_blobs and not whole else 0
-    blob_bytes = 0
-    found: list[pb.CommittedTransaction] = []
-    position: ScanPosition | None = ScanPosition(request.start.rjust(8, b"\0"), request.position)
-    last_tid = engine.last_tid  # as of the latest scan
-    ids: dict[bytes, bytes] = {}
-    budget, warmer, ids_at = engine.state.time_budget, None, None
-    deadline = budget.clock() + MAX_PAGE_SECONDS
-    is_measured = False
-    while position is not None and (left > 0 or (whole and position.skip > 0 and len(found) == 1)):
-        if warmer is not None:
-            yield from warmer.advance(position, deadline - budget.clock())
-        tid, skip = position
-        if left <= 0 and not is_measured:
-            is_measured, size = True, found[0].ByteSize()
-            if (size := (yield from _measure_rest(engine, request, position, size, max_bytes))) > max_bytes:
-                return too_large(f"transaction {tid.hex()}", size, max_bytes)
-        size = min(left, SLICE_BYTES) if left > 0 else SLICE_BYTES
-        page, position = engine.reader.transactions(
-            tid, request.stop or None, size, skip,
-            only_oids=request.only_oids, max_data_bytes=limit, max_blob_bytes=blob_limit,
-        )  # fmt: skip
-        last_tid = engine.last_tid
-        is_slow = budget.is_spent() and sum(len(each.records) for each in page) < MAX_COLD_SLICE_RECORDS
-        if is_slow and warmer is None and not request.only_oids:
-            warmer = RecordWarmer(engine, request.stop or None)
-        if not request.leaves_large and page and (refusal := refuse_omitted(page[0].records, limit)):
-            if all(each.tid == page[0].tid for each in found):
-                return refusal
-            position = ScanPosition(tid, skip)  # the earlier transactions still fit
-            break
-        if blob_limit:
-            blob_bytes += yield from _add_blob_data(engine, page, blob_limit)
-        if request.with_ids and page:
-            ids_at = yield from engine.reader.read_transaction_ids(page[0].tid, page[-1].tid, ids, ids_at)
-            left -= TRANSACTION_ID_BYTES * len(page)
-        left -= sum(each.ByteSize() + sum(record.large for record in each.records) for each in page)
-        if request.only_local_blobs:
-            yield from _keep_local_blobs(engine, page)
-        if found:
-            append_page(found, page, skip)
+    page = _Page(engine, request, max_bytes)
+    try:
+        while (start := page.next_start) is not None and not page.is_full:
+            yield from page.warm(start)
+            yield from page.read_slice(start)
+        if not request.in_pieces:
+            yield from _keep_transactions_whole(engine, request, page, max_bytes)
+    except _RequestRefused as refusal:
+        return refusal.event
+    return page.finish()
+
+
+class _Page:
+    """The transactions of one response, while they are read."""
+
+    def __init__(self, engine: Engine, request: pb.ReadTransactions, max_response_bytes: int) -> None:
+        self._engine = engine
+        self._request = request
+        self._budget = engine.state.time_budget
+        self._deadline = self._budget.clock() + MAX_PAGE_SECONDS
+        self._max_record_bytes = SLICE_BYTES if request.leaves_large else max_response_bytes
+        self._max_blob_bytes = BLOB_CHUNK_BYTES if request.with_small_blobs and request.in_pieces else 0
+        self.transactions: list[pb.CommittedTransaction] = []
+        # The position after the page, or None if the scan has reached its end.
+        self._position: ScanPosition | None = ScanPosition(request.start.rjust(8, b"\0"), request.position)
+        #: Negative if the page has exceeded its size.
+        self.free_bytes = min(request.max_bytes or PAGE_BYTES, MAX_PAGE_BYTES)
+        self._is_before_oversized_record = False
+        self._last_tid_at_scan = engine.last_tid
+        self._warmer: RecordWarmer | None = None
+        self._blob_bytes = 0
+        self._ids: dict[bytes, bytes] = {}  # by tid
+        self._resume_ids_at: int | None = None
+
+    @property
+    def next_start(self) -> ScanPosition | None:
+        """Where the next slice begins, or None if the page cannot grow even though it may have room."""
+        return None if self._is_before_oversized_record else self._position
+
+    @property
+    def is_full(self) -> bool:
+        return self.free_bytes <= 0
+
+    @property
+    def ends_mid_transaction(self) -> bool:
+        return self._position is not None and self._position.skip > 0
+
+    def warm(self, start: ScanPosition) -> Iterator[Awaitable[object] | None]:
+        """If the store has proved cold, wait until threads have read the records at `start` into the caches."""
+        if self._warmer is not None:
+            yield from self._warmer.advance(start, self._deadline - self._budget.clock())
+
+    def read_slice(self, start: ScanPosition) -> Iterator[None]:
+        """Add the slice at `start`, which must be `next_start`, to the page. Raises _RequestRefused."""
+        scanned, end = self._scan(start)
+        self._start_warmer_if_cold(scanned)
+        if refusal := self._refuse_oversized_record(scanned):
+            if all(each.tid == scanned[0].tid for each in self.transactions):
+                raise _RequestRefused(refusal)
+            self._is_before_oversized_record = True  # the earlier transactions still fit
+            return
+        yield from self._add_blobs_and_ids(scanned)
+        self.free_bytes -= sum(each.ByteSize() + sum(record.large for record in each.records) for each in scanned)
+        if self._request.only_local_blobs:
+            yield from _keep_local_blobs(self._engine, scanned)
+        if self.transactions:
+            append_page(self.transactions, scanned, start.skip)
         else:
-            found += page
-        if found and budget.clock() > deadline:
-            left = min(left, 0)
-        if position is not None:
+            self.transactions += scanned
+        self._position = end
+        if self.transactions and self._budget.clock() > self._deadline:
+            self.free_bytes = min(self.free_bytes, 0)  # the page counts as full
+        if end is not None:
             yield None
-    for each in found if ids else ():
-        each.transaction_id = ids.get(each.tid, b"")
-    event = pb.Event()
-    response = event.transactions  # filled in place, because assigning a submessage copies it
-    # Commits may have arrived while the blobs or ids were read. Their pack events must not overtake them.
-    is_overtaken = bool(found) and last_tid < min(engine.last_tid, request.stop or MAX_ID)
-    response.more, response.packed = position is not None or is_overtaken, max(engine.packed_tid, Z64)
-    response.blob_bytes = blob_bytes
-    if not whole and position is not None and position.skip:
-        response.next, response.position = position
-    ends_mid_transaction = whole and position is not None and position.skip > 0
-    while whole and len(found) > 1 and (ends_mid_transaction or left < 0):
-        left += found.pop().ByteSize()  # this transaction starts the next response
-        response.more, ends_mid_transaction = True, False
-    response.transactions.extend(found)
-    if request.HasField("packs_after"):
-        _add_packs(engine, request, response)
-    return event
+
+    def _scan(self, start: ScanPosition) -> tuple[list[pb.CommittedTransaction], ScanPosition | None]:
+        """Return the transactions of the slice at `start`, and the position after them."""
+        slice_bytes = SLICE_BYTES if self.is_full else min(self.free_bytes, SLICE_BYTES)
+        scanned, end = self._engine.reader.transactions(
+            start.tid,
+            self._request.stop or None,
+            slice_bytes,
+            start.skip,
+            only_oids=self._request.only_oids,
+            max_data_bytes=self._max_record_bytes,
+            max_blob_bytes=self._max_blob_bytes,
+        )
+        self._last_tid_at_scan = self._engine.last_tid
+        return scanned, end
+
+    def _start_warmer_if_cold(self, scanned: list[pb.CommittedTransaction]) -> None:
+        is_cold = self._budget.is_spent() and sum(len(each.records) for each in scanned) < MAX_COLD_SLICE_RECORDS
+        if is_cold and self._warmer is None and not self._request.only_oids:
+            self._warmer = RecordWarmer(self._engine, self._request.stop or None)
+
+    def _refuse_oversized_record(self, scanned: list[pb.CommittedTransaction]) -> pb.Event | None:
+        """Return a refusal if a slice's first transaction lacks data that the client cannot load separately."""
+        if self._request.leaves_large or not scanned:
+            return None
+        return refuse_omitted(scanned[0].records, self._max_record_bytes)
+
+    def _add_blobs_and_ids(self, scanned: list[pb.CommittedTransaction]) -> Iterator[None]:
+        """Add a slice's small blobs, and reserve room for its transaction ids, which `finish` fills in."""
+        if self._max_blob_bytes:
+            self._blob_bytes += yield from _add_blob_data(self._engine, scanned, self._max_blob_bytes)
+        if self._request.with_ids and scanned:
+            self._resume_ids_at = yield from self._engine.reader.read_transaction_ids(
+                scanned[0].tid, scanned[-1].tid, self._ids, self._resume_ids_at
+            )
+            self.free_bytes -= TRANSACTION_ID_BYTES * len(scanned)
+
+    def drop_last_transaction(self) -> None:
+        """Leave the last transaction, or the part of it that was read, to the next page."""
+        dropped = self.transactions.pop()
+        self.free_bytes += dropped.ByteSize()
+        self._position = ScanPosition(dropped.tid)
+
+    def finish(self) -> pb.Event:
+        """Return the response."""
+        if self._ids:
+            for each in self.transactions:
+                each.transaction_id = self._ids.get(each.tid, b"")
+        event = pb.Event()
+        response = event.transactions  # filled in place, because assigning a submessage copies it
+        response.more = self._position is not None or self._is_overtaken()
+        response.packed = max(self._engine.packed_tid, Z64)
+        response.blob_bytes = self._blob_bytes
+        if self._request.in_pieces and self._position is not None and self._position.skip:
+            response.next, response.position = self._position
+        response.transactions.extend(self.transactions)
+        if self._request.HasField("packs_after"):
+            _add_packs(self._engine, self._request, response)
+        return event
+
+    def _is_overtaken(self) -> bool:
+        """Return whether requested commits arrived after the last scan, while the blobs or ids were read.
+
+        The response must then announce another page, so that their pack events do not overtake them.
+        """
+        last_requested = min(self._engine.last_tid, self._request.stop or MAX_ID)
+        return bool(self.transactions) and self._last_tid_at_scan < last_requested
+
+
+def _keep_transactions_whole(
+    engine: Engine, request: pb.ReadTransactions, page: _Page, max_bytes: int
+) -> Iterator[Awaitable[object] | None]:
+    """End a page between two transactions, for an old client, which cannot accept a split transaction.
+
+    A page with a single transaction grows until that transaction is complete. A page with several transactions
+    shrinks until they are complete and fit. Raises _RequestRefused if the single transaction exceeds `max_bytes`.
+    """
+    is_measured = False
+    while (start := page.next_start) is not None and page.ends_mid_transaction and len(page.transactions) == 1:
+        yield from page.warm(start)
+        if not is_measured:
+            size = yield from _measure_rest(engine, request, start, page.transactions[0].ByteSize(), max_bytes)
+            if size > max_bytes:
+                raise _RequestRefused(too_large(f"transaction {start.tid.hex()}", size, max_bytes))
+            is_measured = True
+        yield from page.read_slice(start)
+    while len(page.transactions) > 1 and (page.ends_mid_transaction or page.free_bytes < 0):
+        page.drop_last_transaction()
 
 
 def _measure_rest(
