@@ -6,7 +6,7 @@ import logging
 import threading
 import time
 from collections import Counter
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
 from raftstorage.client.cluster.catalog import Catalog
@@ -105,45 +105,69 @@ class ClusterFollower:
         """Start and stop followers to match the catalogs of both sites, and return the problems."""
         sources = self._source.list_databases()
         targets = {each.id: each for each in self._target.list_databases()}
-        source_ids = {each.id for each in sources}
-        self._replica_ids = {
-            key: replica for key, replica in self._replica_ids.items() if key in source_ids and replica in targets
-        }
-        for key in self._followers.keys() - self._replica_ids.keys():
-            self._followers.pop(key).stop.set()
-        if unpaired := [each for each in sources if each.id not in self._replica_ids]:
-            free = [each for each in targets.values() if each.id not in self._replica_ids.values()]
-            pairs = pair_databases(self._source, unpaired, self._target, free)
-            self._replica_ids |= {key: replica.id for key, replica in pairs.items()}
-        problems, unreplicated = [], ""
+        self._forget_dropped(sources, targets)
+        self._pair_new(sources, targets)
+        problems = []
+        unreplicated = ""
         for source in sources:
-            replica = targets[self._replica_ids[source.id]] if source.id in self._replica_ids else None
             # After a promotion the followers only fence the old primary, whose catalog no longer counts.
-            if not targets[""].accepts_writes and (replica is None or replica.name != source.name):
-                try:
-                    self._free_name(source.name, targets)
-                    replica = self._create_or_rename(source, replica)
-                    targets[replica.id] = replica
-                except ClusterError as error:
-                    action = "replicate" if replica is None else f"rename {replica.name} to"
-                    problems.append(
-                        f"cannot {action} {source.name}: {error}. If another database has that name at "
-                        f"{self._target.site}, rename or drop it there"
-                    )
-                    unreplicated = problems[-1] if replica is None else unreplicated
-            if replica is None:
-                continue
-            # At a primary site, an empty database is a new database and not a replica that awaits its data.
-            if not (targets[""].accepts_writes and replica.accepts_writes) or replica.has_unfenced_source:
-                self._start_follower(source, replica)
-            elif source.id in self._followers:
-                self._followers.pop(source.id).stop.set()
+            if not targets[""].accepts_writes and (problem := self._match_name(source, targets)):
+                problems.append(problem)
+                if source.id not in self._replica_ids:
+                    unreplicated = problem
+            if (replica := self._get_replica(source, targets)) is not None:
+                self._start_or_stop_follower(source, replica, is_primary_site=targets[""].accepts_writes)
         self.problem = unreplicated
         return problems + [
             f"the database {each.name} does not exist at {self._source.site}. It stays here until you drop it"
             for each in targets.values()
             if each.is_following and each.id not in self._replica_ids.values()
         ]
+
+    def _get_replica(self, source: SiteDatabase, targets: dict[str, SiteDatabase]) -> SiteDatabase | None:
+        return targets[self._replica_ids[source.id]] if source.id in self._replica_ids else None
+
+    def _forget_dropped(self, sources: Sequence[SiteDatabase], targets: dict[str, SiteDatabase]) -> None:
+        """Forget each pair of which either database was dropped, and stop its follower."""
+        source_ids = {each.id for each in sources}
+        self._replica_ids = {
+            key: replica for key, replica in self._replica_ids.items() if key in source_ids and replica in targets
+        }
+        for key in self._followers.keys() - self._replica_ids.keys():
+            self._followers.pop(key).stop.set()
+
+    def _pair_new(self, sources: Sequence[SiteDatabase], targets: dict[str, SiteDatabase]) -> None:
+        """Find the existing replicas of the sources that have no pair yet."""
+        if unpaired := [each for each in sources if each.id not in self._replica_ids]:
+            free = [each for each in targets.values() if each.id not in self._replica_ids.values()]
+            pairs = pair_databases(self._source, unpaired, self._target, free)
+            self._replica_ids |= {key: replica.id for key, replica in pairs.items()}
+
+    def _match_name(self, source: SiteDatabase, targets: dict[str, SiteDatabase]) -> str:
+        """Give `source` a replica with its name, and update `targets`. Return the problem, if there is one."""
+        replica = self._get_replica(source, targets)
+        if replica is not None and replica.name == source.name:
+            return ""
+        try:
+            self._free_name(source.name, targets)
+            named = self._create_or_rename(source, replica)
+        except ClusterError as error:
+            action = "replicate" if replica is None else f"rename {replica.name} to"
+            return (
+                f"cannot {action} {source.name}: {error}. If another database has that name at "
+                f"{self._target.site}, rename or drop it there"
+            )
+        targets[named.id] = named
+        return ""
+
+    def _start_or_stop_follower(
+        self, source: SiteDatabase, replica: SiteDatabase, *, is_primary_site: bool
+    ) -> None:
+        # At a primary site, an empty database is a new database and not a replica that awaits its data.
+        if not (is_primary_site and replica.accepts_writes) or replica.has_unfenced_source:
+            self._start_follower(source, replica)
+        elif source.id in self._followers:
+            self._followers.pop(source.id).stop.set()
 
     def _free_name(self, name: str, targets: dict[str, SiteDatabase]) -> None:
         """Take `name` away from the replica of another database, as when two databases have swapped names."""
