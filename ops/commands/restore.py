@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from pathlib import Path
-from typing import Annotated, Any
+from typing import TYPE_CHECKING, Annotated, Any
 
 import typer
 from raftstorage.client.cluster.catalog import Catalog
@@ -20,6 +20,9 @@ from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.databases import DEFAULT_DATABASE
 from raftstorage.proto.tids import TIME_FORMAT_HELP, parse_point_in_time
 from raftstorage.proto.util.text import quote_argument
+
+if TYPE_CHECKING:
+    from raftstorage.ops.backups.backup_set import RestorePoint
 
 _REFUSAL_ADVICE = (
     "Nothing was changed. Use --in-place, or start the nodes with empty directories. On Kubernetes, a release "
@@ -96,45 +99,26 @@ def restore(
     directories can then join it. An interrupted restore with --cluster resumes when you run it again. To read a
     backup without restoring it, open "backup:LOCATION?at=TIME".
     """
-    from raftstorage.ops.backups.gc_mark import has_backup_mark
-    from raftstorage.ops.backups.restore import is_empty_directory
-    from raftstorage.ops.backups.restore_targets import (
-        restore_to_cluster,
-        restore_to_directory,
-        select_all,
-        select_one,
-    )
-    from raftstorage.ops.backups.single import describe_restored, format_point_in_time
+    from raftstorage.ops.backups.restore_targets import restore_to_cluster, restore_to_directory
     from raftstorage.ops.commands.restore_in_place import run_in_place
 
-    if (directory is None) == (not to):
-        raise CommandError("give either --dir, for a new data directory, or --cluster, for a running cluster", 2)
-    if initial and (in_place or storage or not to):
-        raise CommandError("--initial cannot be combined with --dir, --storage or --in-place: use --cluster", 2)
-    all_ = all_ or initial
-    if all_ and storage:
-        raise CommandError("--all cannot be combined with --storage: remove one of them", 2)
-    if (with_ or dry_run) and not in_place:
-        raise CommandError("--with and --dry-run require --in-place", 2)
-    if in_place and (all_ or not to):
-        raise CommandError(
-            "--in-place cannot be combined with --dir or --all: use --cluster, and --with for others", 2
-        )
-    if in_place and allow_empty:
-        echo("warning: --allow-empty is ignored, because --in-place cannot restore an empty state", err=True)
-    if with_ and storage:
-        raise CommandError("--with cannot be combined with --storage: remove one of them", 2)
-    if in_place and at == "":  # an unset shell variable must not replace the live data
-        raise CommandError("--at is empty: give a time, or omit --at to restore the backup's latest state", 2)
+    is_all = all_ or initial
+    _check_option_conflicts(
+        directory=directory,
+        to=to,
+        at=at,
+        storage=storage,
+        is_all=is_all,
+        initial=initial,
+        in_place=in_place,
+        with_=with_,
+        dry_run=dry_run,
+        allow_empty=allow_empty,
+    )
     at = at or ""
     if at:
         parse_point_in_time(at)  # validate the time before contacting a bucket
-    if directory is None:
-        check_addresses(to)
-        if all_:
-            require_whole_cluster(to)
-    elif not is_empty_directory(directory):
-        raise CommandError(f"{directory} is not empty: restore into a new directory", 2)
+    _check_target(directory, to, is_all=is_all)
     if in_place:
         require_existing(to)
         databases = [to, *locate_siblings(to, with_)]
@@ -154,16 +138,7 @@ def restore(
         print_result("the cluster has already been restored; nothing was changed", {"skipped": True}, as_json)
         return
     begun = time.monotonic()
-    if all_:
-        sources = select_all(place, at, allow_empty=allow_empty)
-    else:
-        sources = [select_one(place, storage, at, allow_empty=allow_empty)]
-    if not all_ and has_backup_mark(sources[0].archive):
-        echo(
-            "warning: other databases may refer to objects in this database. The restored copy lacks objects that "
-            "were created later. --in-place keeps them",
-            err=True,
-        )
+    sources = _select_sources(place, storage, at, is_all=is_all, allow_empty=allow_empty)
     if directory is None:
         tids = restore_to_cluster(sources, to, wait_timeout)
     else:
@@ -171,13 +146,93 @@ def restore(
     if initial:
         # this lets clients in
         Catalog(to, timeout=wait_timeout).advance_initial_restore(pb.RESTORE_COMPLETE, source=source)
-    seconds, last = time.monotonic() - begun, max(tids.values())
+    _print_restored(sources, tids, time.monotonic() - begun, directory, is_all=is_all, as_json=as_json)
+
+
+def _check_option_conflicts(
+    *,
+    directory: Path | None,
+    to: str,
+    at: str | None,
+    storage: str,
+    is_all: bool,
+    initial: bool,
+    in_place: bool,
+    with_: WithOption,
+    dry_run: bool,
+    allow_empty: bool,
+) -> None:
+    """Raise CommandError if the options contradict each other, and warn of an option that is ignored."""
+    if (directory is None) == (not to):
+        raise CommandError("give either --dir, for a new data directory, or --cluster, for a running cluster", 2)
+    if initial and (in_place or storage or not to):
+        raise CommandError("--initial cannot be combined with --dir, --storage or --in-place: use --cluster", 2)
+    if is_all and storage:
+        raise CommandError("--all cannot be combined with --storage: remove one of them", 2)
+    if (with_ or dry_run) and not in_place:
+        raise CommandError("--with and --dry-run require --in-place", 2)
+    if in_place and (is_all or not to):
+        raise CommandError(
+            "--in-place cannot be combined with --dir or --all: use --cluster, and --with for others", 2
+        )
+    if in_place and allow_empty:
+        echo("warning: --allow-empty is ignored, because --in-place cannot restore an empty state", err=True)
+    if with_ and storage:
+        raise CommandError("--with cannot be combined with --storage: remove one of them", 2)
+    if in_place and at == "":  # an unset shell variable must not replace the live data
+        raise CommandError("--at is empty: give a time, or omit --at to restore the backup's latest state", 2)
+
+
+def _check_target(directory: Path | None, addresses: str, *, is_all: bool) -> None:
+    """Check the directory or, without a directory, the cluster's addresses. Contacts no node."""
+    from raftstorage.ops.backups.restore import is_empty_directory
+
+    if directory is None:
+        check_addresses(addresses)
+        if is_all:
+            require_whole_cluster(addresses)
+    elif not is_empty_directory(directory):
+        raise CommandError(f"{directory} is not empty: restore into a new directory", 2)
+
+
+def _select_sources(
+    location: str, storage: str, at: str, *, is_all: bool, allow_empty: bool
+) -> list[RestorePoint]:
+    """Return the states to restore, and warn if a single database may lack objects that others refer to."""
+    from raftstorage.ops.backups.gc_mark import has_backup_mark
+    from raftstorage.ops.backups.restore_targets import select_all, select_one
+
+    if is_all:
+        return select_all(location, at, allow_empty=allow_empty)
+    source = select_one(location, storage, at, allow_empty=allow_empty)
+    if has_backup_mark(source.archive):
+        echo(
+            "warning: other databases may refer to objects in this database. The restored copy lacks objects that "
+            "were created later. --in-place keeps them",
+            err=True,
+        )
+    return [source]
+
+
+def _print_restored(
+    sources: list[RestorePoint],
+    tids: dict[str, bytes],
+    seconds: float,
+    directory: Path | None,
+    *,
+    is_all: bool,
+    as_json: bool,
+) -> None:
+    """Print the result. `tids` has the latest tid of each restored database, by name."""
+    from raftstorage.ops.backups.single import describe_restored, format_point_in_time
+
+    last = max(tids.values())
     fields: dict[str, Any] = {"last": last.hex(), "seconds": round(seconds, 3)}
     text = f"restored {format_point_in_time(last)}, in {seconds:.1f} s"
     if directory is not None:
         text += f": raftstorage serve --dir {quote_argument(directory)}"
     restored = {each.name: describe_restored(each.archive, each.point) for each in sources}
-    if all_:
+    if is_all:
         fields["databases"] = {name: {"last": tid.hex()} | restored[name].fields for name, tid in tids.items()}
         lines = [f"database {name}: {each.text}" for name, each in restored.items()]
     else:
