@@ -116,55 +116,71 @@ class BackupSet(SetIndex):
         `at` is None and the latest state may have split transactions. For an explicit time, that is only a
         warning. `only` limits the result to the backups at these locations.
         """
-        latest = cut = self.require_latest_cut()
+        latest = self.require_latest_cut()
         requested = MAX_TID if at is None else self._check_not_future(latest, at)
         cuts = list(self.cuts.read_all())
         histories = Histories(cuts)
+        cut = self._choose_cut(latest, cuts, requested, warns_of_dropped=not only)
+        if requested > cut.split_after:
+            _report_split(cut, is_accepted=at is not None)
+        entries = self._available_entries(cut, latest, histories)
+        found = []
+        for entry in entries:
+            if only and self.location(entry.id) not in only:
+                continue
+            archive = self._open_restorable(entry, latest, histories, requested)
+            if at is not None:
+                if not only:
+                    self._require_uncontested_name(entry, histories, requested)
+                    self._require_certain_name(entry, histories, at)
+                archive.check_time(at, on_doubt)
+            point = self._require_stored_point(entry, latest, requested)
+            _warn_if_partial(entry, requested)
+            found.append(RestorePoint(entry.name, archive, point))
+        if at is not None:
+            if latest.last != Z64 and all(each.point == Z64 for each in found):
+                raise NoSuchMoment(self._describe_gap(requested, "the backup begins later"))
+            if not only:
+                _warn_of_later_names(entries, histories, requested)
+        _warn_of_deleted_backups(cut, entries)
+        return found
+
+    def _choose_cut(self, latest: Cut, cuts: Sequence[Cut], requested: bytes, *, warns_of_dropped: bool) -> Cut:
+        """Return the first cut from `requested` on that splits no transaction by then, or else `latest`.
+
+        `cuts` begins with the newest cut.
+        """
+        cut = latest
         for older in cuts:
             if timestamp_tid(older.time) < requested:
-                if not only and requested < timestamp_tid(cut.unchanged_since or cut.time):
+                if warns_of_dropped and requested < timestamp_tid(cut.unchanged_since or cut.time):
                     self._warn_of_dropped(older, cut)
                 break
             if requested <= older.split_after:
                 cut = older
-        if requested > cut.split_after:
-            _report_split(cut, is_accepted=at is not None)
-        found, entries = [], self._available_entries(cut, latest, histories)
-        for entry in entries:
-            if only and self.location(entry.id) not in only:
-                continue
-            archive = self.checked_archive(entry.id)
-            if not archive.manifest.number and entry.id in latest.names:
-                raise BackupError(f"the backup of the database {entry.name} is missing from {archive.store.name}")
-            self._require_present(entry, histories)
-            self.require_same_timeline(entry.id, requested, entry)
-            if at is not None and not only and histories.is_contested(entry, requested):
-                reason = f"another database may have been named {entry.name} at that time"
-                candidates = histories.describe_candidates(entry.name)
-                raise NoSuchMoment(f"{self._describe_gap(requested, reason)}. {candidates}")
-            if at is not None and not only:
-                self._require_certain_name(entry, histories, at)
-            if at is not None:
-                archive.check_time(at, on_doubt)
-            point = self.stored_point(entry, requested)
-            if point is None:
-                reason = f"a pack or prune has removed that point in time from the database {entry.name}"
-                raise NoSuchMoment(self._describe_gap(min(requested, latest.last), reason))
-            if entry.is_partial and requested > entry.last:
-                log.warning(
-                    "warning: the backup lacks the latest transactions of the database %s, whose primary was in "
-                    "another cluster, or whose import or restore had not finished. Transactions that also changed "
-                    "other databases may be split. Restore it from that cluster's backup, or repeat the copy",
-                    entry.name,
-                )
-            found.append(RestorePoint(entry.name, archive, point))
-        if latest.last != Z64 and at is not None and all(each.point == Z64 for each in found):
-            raise NoSuchMoment(self._describe_gap(requested, "the backup begins later"))
-        if at is not None and not only:
-            _warn_of_later_names(entries, histories, requested)
-        for database_id in cut.names.keys() - {each.id for each in entries}:
-            log.warning("warning: the backup of the dropped database %s was deleted", cut.names[database_id])
-        return found
+        return cut
+
+    def _open_restorable(self, entry: CutEntry, latest: Cut, histories: Histories, requested: bytes) -> Archive:
+        """Return a database's backup, which must exist and be on the timeline that `entry` describes."""
+        archive = self.checked_archive(entry.id)
+        if not archive.manifest.number and entry.id in latest.names:
+            raise BackupError(f"the backup of the database {entry.name} is missing from {archive.store.name}")
+        self._require_present(entry, histories)
+        self.require_same_timeline(entry.id, requested, entry)
+        return archive
+
+    def _require_uncontested_name(self, entry: CutEntry, histories: Histories, requested: bytes) -> None:
+        if histories.is_contested(entry, requested):
+            reason = f"another database may have been named {entry.name} at that time"
+            candidates = histories.describe_candidates(entry.name)
+            raise NoSuchMoment(f"{self._describe_gap(requested, reason)}. {candidates}")
+
+    def _require_stored_point(self, entry: CutEntry, latest: Cut, requested: bytes) -> bytes:
+        point = self.stored_point(entry, requested)
+        if point is None:
+            reason = f"a pack or prune has removed that point in time from the database {entry.name}"
+            raise NoSuchMoment(self._describe_gap(min(requested, latest.last), reason))
+        return point
 
     def describe_omissions(self, restored: Sequence[RestorePoint], at: str | None) -> list[str]:
         """Describe the saved transactions up to the time `at` that `restored`, a result of `resolve`, leaves out.
@@ -309,6 +325,21 @@ def _has_committed(archive: Archive, point: bytes) -> bool:
     if epochs and epochs[-1].is_restored:
         return False
     return archive.last_transaction(archive.latest_state(point)) > max(copied, default=Z64)
+
+
+def _warn_if_partial(entry: CutEntry, requested: bytes) -> None:
+    if entry.is_partial and requested > entry.last:
+        log.warning(
+            "warning: the backup lacks the latest transactions of the database %s, whose primary was in "
+            "another cluster, or whose import or restore had not finished. Transactions that also changed "
+            "other databases may be split. Restore it from that cluster's backup, or repeat the copy",
+            entry.name,
+        )
+
+
+def _warn_of_deleted_backups(cut: Cut, available: Sequence[CutEntry]) -> None:
+    for database_id in cut.names.keys() - {each.id for each in available}:
+        log.warning("warning: the backup of the dropped database %s was deleted", cut.names[database_id])
 
 
 def _warn_of_later_names(entries: Sequence[CutEntry], histories: Histories, at: bytes) -> None:
