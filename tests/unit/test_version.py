@@ -28,6 +28,7 @@ def test_clients_and_nodes_report_the_version() -> None:
         ("docs/guide/plone.md", r"^raftstorage = (.+)$"),
         ("README.md", r"raftstorage:(\d+\.[\d.]+)"),
         ("docs/operations/kubernetes.md", r"raftstorage:(\d+\.[\d.]+)"),
+        ("docs/operations/clones.md", r"raftstorage:(\d+\.[\d.]+)"),
         ("docs/operations/quorum-loss.md", r"raftstorage:(\d+\.[\d.]+)"),
         ("docs/reference/versions.md", r"\A(?s:.*?)^\| (?:\S+ to )?(\d\S+) \|"),
         ("CHANGELOG.md", r"\A(?s:.*?)^## (\d\S+)"),
