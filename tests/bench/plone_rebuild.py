@@ -1,5 +1,6 @@
 """Rebuilds a Plone site's catalog beside two editors and a reader, on three nodes and on ZEO.
 
+    python -m tests.bench.plone_site DIRECTORY --documents 2200
     python -m tests.bench.plone_rebuild DIRECTORY [--rounds 3] [--pause 2]
 
 Requires what `site_work` does. Each of the four users has a Zope process. An editor changes a page every --pause

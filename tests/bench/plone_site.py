@@ -1,6 +1,6 @@
 """Builds the Plone site of the benchmarks as a FileStorage, and runs Plone in this process.
 
-    python -m tests.bench.plone_site DIRECTORY
+    python -m tests.bench.plone_site DIRECTORY [--documents 500]
 
 The site has the classic UI, the REST API, and 500 published documents in 30 folders. Plone must be installed. It
 is imported only by `start_plone`, and can be started only once in a process.
@@ -145,14 +145,14 @@ def copy_site(directory: Path, target: Any) -> None:
             target.copyTransactionsFrom(source)
 
 
-def build_site(directory: Path) -> None:
+def build_site(directory: Path, documents: int = DOCUMENTS) -> None:
     """Create Data.fs and its blobs in `directory`. Plone must be running."""
     with serve_from(open_site_file(directory, read_only=False)) as db:
         with closing(db.open()) as connection:
             application = connection.root()["Application"]
             application.acl_users.userFolderAddUser("admin", "admin", ["Manager"], [])
             with act_as_administrator(application) as app:
-                _add_content(app)
+                _add_content(app, documents)
         request(document_url(0))  # Plone writes during the first request that a site serves
         db.pack()
 
@@ -184,7 +184,7 @@ def enter_site(app: Any) -> Any:
     return app.site
 
 
-def _add_content(app: Any) -> None:
+def _add_content(app: Any, documents: int) -> None:
     from plone.app.textfield.value import RichTextValue
     from plone.dexterity.utils import createContentInContainer
     from Products.CMFPlone.factory import addPloneSite
@@ -201,7 +201,7 @@ def _add_content(app: Any) -> None:
 
     sections = [add(site, "Folder", f"s{number}") for number in range(SECTIONS)]
     folders = [add(sections[number % SECTIONS], "Folder", f"f{number}") for number in range(FOLDERS)]
-    for number in range(DOCUMENTS):
+    for number in range(documents):
         subject = (WORDS[rng.randrange(40)],)
         text = RichTextValue(f"<p>{make_text(rng, 150)}</p>", "text/html", "text/x-html-safe")
         add(folders[number % FOLDERS], "Document", f"d{number}", subject=subject, text=text)
@@ -210,9 +210,9 @@ def _add_content(app: Any) -> None:
     transaction.commit()
 
 
-def main(directory: Path) -> None:
+def main(directory: Path, documents: int = DOCUMENTS) -> None:
     start_plone(directory)
-    build_site(directory)
+    build_site(directory, documents)
 
 
 if __name__ == "__main__":
