@@ -202,8 +202,8 @@ def test_interrupted_commit_releases_its_locks(
         connection.root()["one"] = PersistentMapping(number=0)
     original = getattr(*where)
 
-    def interrupted(*arguments: Any) -> None:
-        original(*arguments)
+    def interrupted(*arguments: Any, **options: Any) -> None:
+        original(*arguments, **options)
         raise TimeLimit
 
     with monkeypatch.context() as patched, pytest.raises(TimeLimit), ours.transaction() as connection:
