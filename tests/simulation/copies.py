@@ -49,7 +49,7 @@ from tests.simulation.records import wrap
 from tests.simulation.sites import threads
 from tests.simulation.sites.scenario import Outcome, format_totals
 from tests.simulation.world import Trace, Violation, World
-from tests.support.runs import list_commits
+from tests.support.run_requests import list_commits
 
 DATABASE = "1"
 TRANSACTIONS = 16
@@ -213,7 +213,7 @@ class Copies:
         def take_fault(fault: str) -> bool:
             return any(self._take_fault(each.transaction_id, fault) for each in commits)
 
-        if not handlers._has_undecided_fragments and take_fault("expired uploads"):
+        if not handlers._orphans.has_undecided_fragments and take_fault("expired uploads"):
             expiry = pb.Command(expire_uploads=pb.ExpireUploadsCommand(stamp=1 << 62))
             handlers._driver.propose(expiry.SerializeToString())
         if take_fault("older leaders"):

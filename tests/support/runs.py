@@ -32,11 +32,6 @@ def join(commits: Sequence[dict[str, Any]]) -> dict[str, Any]:
     return commits[-1] | {"run": pb.Run(commits=commits[:-1]).SerializeToString()}
 
 
-def list_commits(message: pb.Commit) -> list[pb.Commit]:
-    """Return the commits of a request: those of its run, if it has one, and its own."""
-    return [*pb.Run.FromString(message.run).commits, message]
-
-
 class MockTransaction(TransactionRecord):
     """Writes the object `number`. Every tenth object is a blob."""
 
