@@ -95,7 +95,7 @@ class MergeScenario:
     def _sample_locks(self) -> None:
         """Add up the time for which each transaction holds merge locks on a running node."""
         for node in self._nodes.values():
-            if not node.up or node.loop.paused:
+            if node.loop is None or node.loop.paused:
                 continue
             for transaction_id, lock in node.service._coordinator._merge_locks.held.items():
                 key = node.id, node.driver.term, transaction_id

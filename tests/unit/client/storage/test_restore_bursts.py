@@ -14,7 +14,7 @@ from raftstorage.proto import storage_pb2 as pb
 from ZODB.blob import Blob
 from ZODB.FileStorage import FileStorage
 
-from tests.support.runs import list_commits
+from tests.support.run_requests import list_commits
 
 pytestmark = pytest.mark.integration
 

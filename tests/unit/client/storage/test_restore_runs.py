@@ -18,7 +18,8 @@ from raftstorage.proto import MAX_PART_BYTES, MAX_PART_OBJECTS, MAX_RUN_TRANSACT
 from ZODB.utils import p64
 
 from tests.support.in_process import SECONDS
-from tests.support.runs import MockSource, describe_copy, list_commits, tid_of
+from tests.support.run_requests import list_commits
+from tests.support.runs import MockSource, describe_copy, tid_of
 
 pytestmark = pytest.mark.integration
 

@@ -28,7 +28,7 @@ from raftstorage.proto import BLOB_CHUNK_BYTES
 from tests.support.in_process import SECONDS, start_nodes
 from tests.support.ledger import run
 from tests.support.polling import wait_for
-from tests.support.runs import list_commits
+from tests.support.run_requests import list_commits
 
 pytestmark = [pytest.mark.integration, pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")]
 
