@@ -61,7 +61,7 @@ class OidAllocator:
         if entry.term != term:
             self._reject_waiting(leadership_lost)
         elif outcome.first_oid is None:
-            self._reject_waiting(lambda: failure_event(pb.INTERNAL, outcome.rejection))
+            self._reject_waiting(lambda: failure_event(pb.INVALID, outcome.rejection))
         else:
             first = int.from_bytes(outcome.first_oid, "big")
             if first != self._end:  # otherwise the new block extends the current block

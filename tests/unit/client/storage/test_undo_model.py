@@ -105,7 +105,7 @@ def measure_undo(address, tid, is_command):
 
 @pytest.mark.parametrize("is_command", [False, True], ids=["storage", "command"])
 def test_an_undo_holds_a_fraction_of_its_records(shared_nodes, is_command):
-    """The undone transaction is small, so that one of its pages refers to all the large earlier revisions."""
+    """The undone transaction is small, so a single page refers to all the large earlier revisions."""
     oids = [p64(1000 * (1 + is_command) + number) for number in range(200)]
     large = zodb_pickle(MinPO(bytes(60_000)))
     with closing(ClientStorage(shared_nodes.addresses)) as storage:

@@ -407,3 +407,13 @@ def test_the_latest_expired_votes_are_remembered() -> None:
     node.coordinator.tick(NOW + 30.0)
     assert node.finish(A)[0].failure.reason == pb.UNKNOWN_VOTE
     assert node.finish(B) == node.finish(C) == [errors.lease_expired()]
+
+
+def test_an_exhausted_oid_space_is_not_reported_as_a_fault_of_the_node() -> None:
+    """A client can cause it, by skipping to the end of its database's oids."""
+    leader, responses = CoordinatorNode(), []
+    leader.coordinator.oids.allocate(1, responses.append, leader.engine.state.oid_limit - 1)
+    leader.apply()
+    assert [(each.failure.reason, each.failure.message) for each in responses] == [
+        (pb.INVALID, "cannot allocate oids: the oid space is exhausted")
+    ]
