@@ -8,8 +8,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Protocol
 
-from raftstorage.client.errors import CommitOutcomeUnknown
+from raftstorage.client.errors import ClusterError, CommitOutcomeUnknown
 from raftstorage.client.routing.payload import SpooledRecords
+from raftstorage.client.zodb import POSException
 
 
 class SharedSpool:
@@ -32,9 +33,10 @@ class SpoolUser(Protocol):
 def has_outcome(error: BaseException) -> bool:
     """Return whether a vote or commit that has raised `error` will never be sent again.
 
-    Resolving CommitOutcomeUnknown resends the records, and the event loop continues an interrupted call.
+    Resolving CommitOutcomeUnknown resends the records. Only the storage's other errors prove that the call has
+    ended. Any other exception may come from a signal handler, and the event loop continues an interrupted call.
     """
-    return isinstance(error, Exception) and not isinstance(error, CommitOutcomeUnknown)
+    return isinstance(error, ClusterError | POSException.POSError) and not isinstance(error, CommitOutcomeUnknown)
 
 
 def share_spools(participants: Sequence[SpoolUser]) -> None:

@@ -213,3 +213,14 @@ def test_a_participant_whose_delivery_fails_can_resend_the_participants_that_hav
     with late, pytest.raises(CommitOutcomeUnknown) as unknown:
         commit_in_all(databases, b"a")
     assert databases[1].storage.commit_outcome(unknown.value) == databases[0].lastTransaction()
+
+
+@pytest.mark.parametrize("error", [KeyboardInterrupt, TimeoutError, RuntimeError])
+def test_a_commit_that_a_signal_handler_interrupts_keeps_its_file(shared_cluster, stack, leftovers, error):
+    """The event loop continues the call, and may have to resend the records. The signal handler is a mock."""
+    storage = open_storage(stack, shared_cluster)
+    with ExitStack() as patches, pytest.raises(error) as kept:
+        interrupt = mock.patch.object(storage.cluster, "commit", side_effect=error)
+        commit(storage, make_records(), before_finish=lambda: patches.enter_context(interrupt))
+    assert kept.value.__traceback__ is not None
+    assert leftovers.measure().temporary_bytes > 8 * RECORD_BYTES
