@@ -8,7 +8,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING, Any
 
 if TYPE_CHECKING:
-    from .node import Node
+    from raftstorage.node.node import Node
 
 __all__ = ["Node"]
 
@@ -16,6 +16,6 @@ __all__ = ["Node"]
 def __getattr__(name: str) -> Any:
     if name != "Node":
         raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
-    from .node import Node
+    from raftstorage.node.node import Node
 
     return Node

@@ -17,8 +17,7 @@ from fractions import Fraction
 from functools import lru_cache
 
 from persistent.TimeStamp import TimeStamp
-
-from .util.text import parse_duration
+from raftstorage.proto.util.text import parse_duration
 
 #: Less than every tid. As an oid, it identifies the root object.
 Z64 = bytes(8)

@@ -18,7 +18,47 @@ from itertools import count, groupby
 from operator import itemgetter
 from typing import TypeVar
 
+from raftstorage.client.backup.announcements import is_announced
+from raftstorage.client.backup.keys import get_key
+from raftstorage.client.backup.manifest import (
+    BLOBS,
+    MANIFEST,
+    MAX_MANIFEST_NUMBER,
+    SEGMENTS,
+    CorruptManifest,
+    Manifest,
+    NoSuchMoment,
+    SegmentInfo,
+    blob_name,
+    encode_manifest,
+    format_point,
+    gap_message,
+    manifest_name,
+    read_manifest,
+)
+from raftstorage.client.backup.segment import (
+    BlockCache,
+    Item,
+    Segment,
+    SegmentWriter,
+    TransactionHeader,
+    require_zstd,
+)
 from raftstorage.client.backup.store_clock import list_store_periods
+from raftstorage.client.backup.stores import (
+    DAMAGE_ERRORS,
+    Archived,
+    BackupError,
+    Corrupt,
+    Exists,
+    File,
+    Missing,
+    Refused,
+    Store,
+    Unavailable,
+    naming_file,
+)
+from raftstorage.client.backup.uploads import PendingUploads
 from raftstorage.proto.periods import (
     DoubtHandler,
     Periods,
@@ -39,40 +79,6 @@ from raftstorage.proto.tids import (
     to_utc,
 )
 from raftstorage.proto.tier import OWNER_PREFIX
-
-from .announcements import is_announced
-from .keys import get_key
-from .manifest import (
-    BLOBS,
-    MANIFEST,
-    MAX_MANIFEST_NUMBER,
-    SEGMENTS,
-    CorruptManifest,
-    Manifest,
-    NoSuchMoment,
-    SegmentInfo,
-    blob_name,
-    encode_manifest,
-    format_point,
-    gap_message,
-    manifest_name,
-    read_manifest,
-)
-from .segment import BlockCache, Item, Segment, SegmentWriter, TransactionHeader, require_zstd
-from .stores import (
-    DAMAGE_ERRORS,
-    Archived,
-    BackupError,
-    Corrupt,
-    Exists,
-    File,
-    Missing,
-    Refused,
-    Store,
-    Unavailable,
-    naming_file,
-)
-from .uploads import PendingUploads
 
 log = logging.getLogger(__name__)
 T = TypeVar("T")

@@ -22,20 +22,24 @@ from dataclasses import dataclass, replace
 from itertools import chain, count, islice
 from typing import Any, NamedTuple
 
-from raftstorage.proto.stores.window import RequestWindow
-from raftstorage.proto.tids import MAX_TID, Z64, next_tid, timestamp_tid
-
-from .archive import FUTURE_TOLERANCE_SECONDS, is_listing_recent, may_have_reused_number, try_create
-from .damage import report_damage
-from .manifest import (
+from raftstorage.client.backup.archive import (
+    FUTURE_TOLERANCE_SECONDS,
+    is_listing_recent,
+    may_have_reused_number,
+    try_create,
+)
+from raftstorage.client.backup.damage import report_damage
+from raftstorage.client.backup.manifest import (
     FORMAT,
     MAX_MANIFEST_NUMBER,
     CorruptManifest,
     encode_checksummed,
     read_checksummed,
 )
-from .name_record import NameRecord, decode_name_record
-from .stores import BackupError, File, Missing, Refused, Store, Unavailable
+from raftstorage.client.backup.name_record import NameRecord, decode_name_record
+from raftstorage.client.backup.stores import BackupError, File, Missing, Refused, Store, Unavailable
+from raftstorage.proto.stores.window import RequestWindow
+from raftstorage.proto.tids import MAX_TID, Z64, next_tid, timestamp_tid
 
 #: The number of most recent cuts that are never deleted.
 MIN_RETAINED_CUTS = 20

@@ -15,11 +15,10 @@ from enum import Enum, auto
 from itertools import groupby, pairwise
 from typing import NamedTuple
 
+from raftstorage.client.backup.archive import FUTURE_TOLERANCE_SECONDS
+from raftstorage.client.backup.cuts import Cut, CutEntry
+from raftstorage.client.backup.manifest import NoSuchMoment
 from raftstorage.proto.tids import MAX_TID, Z64, format_tid_time, next_tid, previous_tid, timestamp_tid
-
-from .archive import FUTURE_TOLERANCE_SECONDS
-from .cuts import Cut, CutEntry
-from .manifest import NoSuchMoment
 
 log = logging.getLogger(__name__)
 

@@ -7,10 +7,9 @@ import secrets
 from contextlib import ExitStack
 from pathlib import Path
 
+from raftstorage.client.backup.stores import BackupError, Store
 from raftstorage.proto.settings.backup_key import IDENTITY_BYTES, BackupKey, format_key, load_key
 from raftstorage.proto.util.files import open_durably
-
-from .stores import BackupError, Store
 
 
 class InvalidKeyFile(BackupError, ValueError):

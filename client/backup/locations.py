@@ -5,13 +5,12 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
+from raftstorage.client.backup.keys import get_key, read_key_file
+from raftstorage.client.backup.stores import BackupError, BucketStore, DirectoryStore, Store
 from raftstorage.proto.settings.backup_key import BackupKey
 from raftstorage.proto.stores.interface import BACKUP_KEY_VARIABLE
 from raftstorage.proto.stores.locations import parse_location
 from raftstorage.proto.util.extras import missing_extra_message
-
-from .keys import get_key, read_key_file
-from .stores import BackupError, BucketStore, DirectoryStore, Store
 
 
 def open_store(location: str, key_file: str | os.PathLike[str] | None = None) -> Store:
@@ -37,7 +36,7 @@ def _open_with_key(location: str, key: BackupKey | None) -> Store:
     if key is None:
         return store
     try:
-        from .encryption import EncryptedStore
+        from raftstorage.client.backup.encryption import EncryptedStore
     except ModuleNotFoundError:
         raise BackupError(missing_extra_message(f"{store.name}: an encrypted backup", "backup")) from None
     return EncryptedStore(store, key)

@@ -9,16 +9,15 @@ from contextlib import suppress
 from datetime import datetime
 from typing import NamedTuple
 
+from raftstorage.client.backup.archive import Archive, parse_point
+from raftstorage.client.backup.cuts import CUT, Cut, CutEntry, CutFiles
+from raftstorage.client.backup.histories import Histories
+from raftstorage.client.backup.locations import open_subdirectory
+from raftstorage.client.backup.manifest import DATABASES, CorruptManifest, Manifest, NoSuchMoment
+from raftstorage.client.backup.stores import BackupError, Store, Unavailable
 from raftstorage.proto.databases import DEFAULT_DATABASE
 from raftstorage.proto.periods import describe_doubt
 from raftstorage.proto.tids import Z64, format_tid_time, tid_to_seconds
-
-from .archive import Archive, parse_point
-from .cuts import CUT, Cut, CutEntry, CutFiles
-from .histories import Histories
-from .locations import open_subdirectory
-from .manifest import DATABASES, CorruptManifest, Manifest, NoSuchMoment
-from .stores import BackupError, Store, Unavailable
 
 log = logging.getLogger(__name__)
 

@@ -14,23 +14,22 @@ from typing import Any, TypeVar, cast
 from urllib.parse import unquote
 
 import zope.interface
+from raftstorage.client.backup.archive import Archive
+from raftstorage.client.backup.locations import open_store, open_subdirectory
+from raftstorage.client.backup.manifest import DATABASES
+from raftstorage.client.backup.segment import IndexEntry, Revision, Segment, TransactionHeader, mark_packed
+from raftstorage.client.backup.set_index import SetIndex
+from raftstorage.client.backup.stores import BackupError, Missing, Store
+from raftstorage.client.cluster.calls.blobs import is_intact
+from raftstorage.client.storage.private_directory import PrivateDirectory
+from raftstorage.client.zodb import DataRecord, POSException, TransactionRecord, interfaces
+from raftstorage.client.zodb import blob as blobs
+from raftstorage.client.zodb.inline_values import protect_zodb_connections
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.databases import DEFAULT_DATABASE
 from raftstorage.proto.periods import warn_of_doubt
 from raftstorage.proto.sites import BACKUP_PREFIX
 from raftstorage.proto.tids import AFTER_ALL_TIDS, Z64, format_tid_time, next_tid, previous_tid, tid_to_seconds
-
-from ..cluster.calls.blobs import is_intact
-from ..storage.private_directory import PrivateDirectory
-from ..zodb import DataRecord, POSException, TransactionRecord, interfaces
-from ..zodb import blob as blobs
-from ..zodb.inline_values import protect_zodb_connections
-from .archive import Archive
-from .locations import open_store, open_subdirectory
-from .manifest import DATABASES
-from .segment import IndexEntry, Revision, Segment, TransactionHeader, mark_packed
-from .set_index import SetIndex
-from .stores import BackupError, Missing, Store
 
 log = logging.getLogger(__name__)
 

@@ -5,13 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 
+from raftstorage.client.zodb import POSException
 from raftstorage.proto.stores import bucket, directory, interface
 from raftstorage.proto.stores.interface import File as File
 from raftstorage.proto.stores.interface import Store as Store
 from raftstorage.proto.stores.settings import BACKUP_VARIABLE_PREFIX
 from transaction.interfaces import TransientError
-
-from ..zodb import POSException
 
 
 class BackupError(interface.StoreError, POSException.StorageError):

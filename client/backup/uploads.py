@@ -5,10 +5,9 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Iterable
 
+from raftstorage.client.backup.manifest import Manifest, blob_name
+from raftstorage.client.backup.stores import Store, Unavailable
 from raftstorage.proto.stores.window import RequestWindow
-
-from .manifest import Manifest, blob_name
-from .stores import Store, Unavailable
 
 #: How long an upload can be reused. This must be much less than the cleanup's grace period.
 UPLOAD_LIFETIME_SECONDS = 3600.0

@@ -1,5 +1,5 @@
 """Blob files on the client's disk: either a size-limited cache or a directory shared by several clients."""
 
-from .cache import BlobDirectory
+from raftstorage.client.blobs.cache import BlobDirectory
 
 __all__ = ["BlobDirectory"]

@@ -20,15 +20,14 @@ from pathlib import Path
 from typing import Any
 
 from raftstorage.client.accounts import inherit_owner, make_directory, move_file
+from raftstorage.client.blobs.eviction import CacheEvictor
+from raftstorage.client.blobs.layout import BUSHY, CACHE_LAYOUT, detect_layout
+from raftstorage.client.blobs.staging import StagingDirectory, remove_abandoned
 from raftstorage.client.cluster.calls.blobs import is_intact
 from raftstorage.client.errors import BlobDirectoryFull, ClientDisconnected, WrongCluster
+from raftstorage.client.zodb import blob as files
 from raftstorage.proto.util.files import sync
 from raftstorage.proto.util.presence import exists
-
-from ..zodb import blob as files
-from .eviction import CacheEvictor
-from .layout import BUSHY, CACHE_LAYOUT, detect_layout
-from .staging import StagingDirectory, remove_abandoned
 
 log = logging.getLogger(__name__)
 

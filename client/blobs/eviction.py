@@ -10,10 +10,9 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from raftstorage.client.accounts import skip_failed_cleanup
+from raftstorage.client.blobs.growth import GrowthCounter
+from raftstorage.client.blobs.layout import CACHE_FILE_NAME
 from raftstorage.client.locks import FileLock
-
-from .growth import GrowthCounter
-from .layout import CACHE_FILE_NAME
 
 log = logging.getLogger(__name__)
 

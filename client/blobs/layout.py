@@ -6,9 +6,8 @@ import os
 import re
 from pathlib import Path, PurePath
 
+from raftstorage.client.zodb import blob
 from raftstorage.proto.util.presence import exists, is_directory
-
-from ..zodb import blob
 
 #: The name of the cache layout, as written to the layout marker file.
 CACHE_LAYOUT = "zeocache"

@@ -1,5 +1,5 @@
 """The client's cache of object revisions, shared by all connections of a storage."""
 
-from .memory import DEFAULT_BYTES, RecordCache
+from raftstorage.client.cache.memory import DEFAULT_BYTES, RecordCache
 
 __all__ = ["DEFAULT_BYTES", "RecordCache"]

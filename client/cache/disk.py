@@ -22,11 +22,10 @@ from typing import NamedTuple
 
 import google_crc32c
 from raftstorage.client.accounts import inherit_owner, make_directory
+from raftstorage.client.cache.memory import RecordCache, Revision
 from raftstorage.client.locks import FileLock
 from raftstorage.proto.util.files import open_or_create
 from raftstorage.proto.util.presence import exists
-
-from .memory import RecordCache, Revision
 
 log = logging.getLogger(__name__)
 

@@ -3,8 +3,7 @@
 This package does not depend on ZODB.
 """
 
+from raftstorage.client.cluster.cluster import Cluster
 from raftstorage.client.routing.retry import Call
-
-from .cluster import Cluster
 
 __all__ = ["Call", "Cluster"]

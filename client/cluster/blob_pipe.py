@@ -5,10 +5,9 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 
+from raftstorage.client.cluster.loop import Waiter
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.util.threads import shared_lock
-
-from .loop import Waiter
 
 
 class Pipe:

@@ -12,6 +12,8 @@ from typing import TYPE_CHECKING, Any
 
 import grpc
 import grpc.aio
+from raftstorage.client.cluster.admin_call import AdminCall, FailedRound
+from raftstorage.client.cluster.loop import run_coroutine
 from raftstorage.client.errors import AccessDenied, ClientDisconnected, ClusterError, NoSuchDatabase
 from raftstorage.proto import DATABASES_LEVEL, QUOTAS_LEVEL
 from raftstorage.proto import admin_pb2 as pb
@@ -24,11 +26,8 @@ from raftstorage.proto.transport.errors import NotSent
 from raftstorage.proto.transport.tls import Access, TlsError
 from raftstorage.proto.util.overrides import override
 
-from .admin_call import AdminCall, FailedRound
-from .loop import run_coroutine
-
 if TYPE_CHECKING:
-    from .cluster import Cluster
+    from raftstorage.client.cluster.cluster import Cluster
 
 #: An attempt that runs into the deadline in less time than this does not show that the node is slow.
 MIN_CONCLUSIVE_SECONDS = 1.0

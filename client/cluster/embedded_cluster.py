@@ -4,16 +4,15 @@ from __future__ import annotations
 
 import time
 
+from raftstorage.client.cluster.cluster import Cluster
+from raftstorage.client.cluster.embedded.local_node import LocalNode
+from raftstorage.client.cluster.embedded.node import EmbeddedDirectory
+from raftstorage.client.cluster.embedded.transport import LocalReplicas
 from raftstorage.client.errors import ClientDisconnected, ClusterError, RequestRefused
 from raftstorage.client.routing.payload import Body
 from raftstorage.client.routing.retry import OVERLOAD_REASONS, UNKNOWN_OUTCOME_REASONS, Send, error_after_send
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.util.overrides import override
-
-from .cluster import Cluster
-from .embedded.local_node import LocalNode
-from .embedded.node import EmbeddedDirectory
-from .embedded.transport import LocalReplicas
 
 #: How long `open` waits for the process that owns the directory, which may be busy or suspended.
 OWNER_TIMEOUT_SECONDS = 6.0

@@ -9,12 +9,11 @@ from types import MemberDescriptorType
 from typing import Any
 
 from persistent import Persistent
+from raftstorage.client.collections.declared import AnyIndex, is_computed, is_same_entry
+from raftstorage.client.collections.index_set import IndexSet
 from raftstorage.client.objects.records.field_defaults import with_missing_fields
 from raftstorage.client.objects.records.index_state import INDEXED, entries_of, state_of
-
-from ..zodb import Broken
-from .declared import AnyIndex, is_computed, is_same_entry
-from .index_set import IndexSet
+from raftstorage.client.zodb import Broken
 
 
 def is_slot(cls: type, name: str) -> bool:

@@ -16,9 +16,7 @@ from typing import Any, NamedTuple
 from persistent import Persistent
 from persistent.list import PersistentList
 from persistent.mapping import PersistentMapping
-from raftstorage.client.objects.records.index_state import TEXT_INDEX, entries_of, state_of
-
-from .sort_keys import (
+from raftstorage.client.collections.sort_keys import (
     COMPOSITE,
     NONE,
     OBJECT,
@@ -30,7 +28,8 @@ from .sort_keys import (
     search_key,
     sort_key,
 )
-from .text.collation import readable_text
+from raftstorage.client.collections.text.collation import readable_text
+from raftstorage.client.objects.records.index_state import TEXT_INDEX, entries_of, state_of
 
 SORTED, UNIQUE, REQUIRED, EACH, TEXTS = "sorted", "unique", "key", "each", "text"
 #: Value types that cannot refer to other objects.

@@ -1,6 +1,6 @@
 """Exceptions of collections: violated constraints and invalid input."""
 
-from ..zodb import POSException
+from raftstorage.client.zodb import POSException
 
 
 class NotUnique(POSException.POSError, ValueError):

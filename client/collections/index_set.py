@@ -5,9 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple, Protocol, TypeVar
 
+from raftstorage.client.collections.declared import REQUIRED, UNIQUE, AnyIndex, IndexV2
 from raftstorage.client.objects.records.index_state import IndexEntries
-
-from .declared import REQUIRED, UNIQUE, AnyIndex, IndexV2
 
 Member_co = TypeVar("Member_co", covariant=True)
 

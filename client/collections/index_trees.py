@@ -12,11 +12,10 @@ from typing import Any
 from BTrees.Length import Length
 from BTrees.LOBTree import LOBTree, LOBucket
 from BTrees.OOBTree import OOBTree, OOBucket, OOSet, OOTreeSet
+from raftstorage.client.collections.scan import locate_leaf
+from raftstorage.client.collections.sort_keys import Key, has_none
+from raftstorage.client.collections.text.tokenizer import Tokenizer, word_weights, words, words_v1
 from raftstorage.client.objects.records.index_state import pack_text_leaf, unpack_text_leaf
-
-from .scan import locate_leaf
-from .sort_keys import Key, has_none
-from .text.tokenizer import Tokenizer, word_weights, words, words_v1
 
 #: Maximum children of an internal index node. Loading a node creates a ghost for every child, although a search
 #: needs only one.

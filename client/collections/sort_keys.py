@@ -20,8 +20,7 @@ from typing import Any
 from uuid import UUID
 
 from persistent import Persistent
-
-from .text.collation import collation_key
+from raftstorage.client.collections.text.collation import collation_key
 
 #: The form in which an index stores a value: its kind and a plain value.
 Key = tuple[int, Any]

@@ -20,12 +20,10 @@ from typing import Any, Union, get_args, get_origin
 from uuid import UUID
 
 from persistent import Persistent
-from raftstorage.client.objects.records.field_defaults import default_factories, is_in_step
-
-from .declared import EACH, REQUIRED, SORTED, TEXTS, default_of
-from .index_set import IndexSet
-from .introspection import read_annotations
-from .sort_keys import (
+from raftstorage.client.collections.declared import EACH, REQUIRED, SORTED, TEXTS, default_of
+from raftstorage.client.collections.index_set import IndexSet
+from raftstorage.client.collections.introspection import read_annotations
+from raftstorage.client.collections.sort_keys import (
     BYTES,
     COMPOSITE,
     DATETIME,
@@ -39,6 +37,7 @@ from .sort_keys import (
     TIME,
     TUPLE,
 )
+from raftstorage.client.objects.records.field_defaults import default_factories, is_in_step
 
 #: The kind of key for each type, in the order in which `sort_key` tests the types.
 _KINDS: dict[type, int] = {

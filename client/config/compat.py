@@ -9,9 +9,8 @@ from collections.abc import Callable, Mapping, MutableMapping
 from difflib import get_close_matches
 from typing import Any
 
+from raftstorage.client.config.options import OPTIONS
 from raftstorage.proto.util.text import parse_boolean
-
-from .options import OPTIONS
 
 #: Maps another storage's key to the equivalent option and a function that converts the value's text.
 _EQUIVALENT_KEYS: dict[str, tuple[str, Callable[[str], str]]] = {

@@ -6,10 +6,10 @@ import logging
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
-from ..options import STORAGE_OPTIONS
+from raftstorage.client.options import STORAGE_OPTIONS
 
 if TYPE_CHECKING:
-    from ..storage import ClientStorage
+    from raftstorage.client.storage import ClientStorage
 
 log = logging.getLogger(__name__)
 
@@ -20,7 +20,7 @@ OPTIONS = {name: option.parse for name, option in STORAGE_OPTIONS.items() if opt
 
 def open_storage(addresses: str | Sequence[str], options: Mapping[str, Any], ignored: list[str]) -> ClientStorage:
     """Open a ClientStorage. Logs the keys in `ignored` and clears that list, so that each is logged once."""
-    from ..storage import ClientStorage
+    from raftstorage.client.storage import ClientStorage
 
     if ignored:
         # Log here, not while parsing, because the application may configure logging from the same file.

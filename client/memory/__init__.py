@@ -1,5 +1,5 @@
 """An in-memory storage for tests and experiments."""
 
-from .storage import MemoryStorage
+from raftstorage.client.memory.storage import MemoryStorage
 
 __all__ = ["MemoryStorage"]

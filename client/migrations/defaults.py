@@ -12,11 +12,14 @@ from itertools import islice
 from typing import Any
 
 from BTrees.OOBTree import OOBTree
-
-from ..objects import Connection
-from ..objects.records.field_defaults import MissingAttributeError, list_refused_fields, store_refused_fields
-from ..objects.transaction import ChangePosition
-from .state import ROOT_KEY, get_state
+from raftstorage.client.migrations.state import ROOT_KEY, get_state
+from raftstorage.client.objects import Connection
+from raftstorage.client.objects.records.field_defaults import (
+    MissingAttributeError,
+    list_refused_fields,
+    store_refused_fields,
+)
+from raftstorage.client.objects.transaction import ChangePosition
 
 #: The number of objects that get their deferred defaults in one transaction.
 BATCH_SIZE = 100

@@ -22,26 +22,13 @@ import transaction
 from persistent import Persistent
 from persistent.mapping import PersistentMapping
 from raftstorage.client.errors import ClientDisconnected, CommitOutcomeUnknown, StorageBusy
-from raftstorage.client.objects.error_context import (
-    CannotBeStored,
-    find_route,
-    format_error,
-    format_object,
-    format_route,
+from raftstorage.client.migrations.defaults import (
+    iter_changed_objects,
+    store_deferred_defaults,
+    store_or_defer_defaults,
 )
-from raftstorage.client.objects.export import rewrite_record
-from raftstorage.client.objects.records.kinds import is_collection_record
-from raftstorage.client.objects.strict import UntrackedChange
-from raftstorage.proto.tids import Z64, next_tid
-from transaction.interfaces import TransientError
-
-from ..objects import Connection, Database
-from ..objects.change_feed import ChangesLost
-from ..objects.records.field_defaults import MissingAttributeError, is_withheld, withhold_defaults
-from ..zodb import Broken, POSException
-from .defaults import iter_changed_objects, store_deferred_defaults, store_or_defer_defaults
-from .scan import ClassFilter, iter_records, make_name_filter
-from .state import (
+from raftstorage.client.migrations.scan import ClassFilter, iter_records, make_name_filter
+from raftstorage.client.migrations.state import (
     StepState,
     VisitedBitmap,
     bookkeeping_oids,
@@ -50,7 +37,23 @@ from .state import (
     list_states,
     to_step_state,
 )
-from .steps import Step, Steps, load_steps
+from raftstorage.client.migrations.steps import Step, Steps, load_steps
+from raftstorage.client.objects import Connection, Database
+from raftstorage.client.objects.change_feed import ChangesLost
+from raftstorage.client.objects.error_context import (
+    CannotBeStored,
+    find_route,
+    format_error,
+    format_object,
+    format_route,
+)
+from raftstorage.client.objects.export import rewrite_record
+from raftstorage.client.objects.records.field_defaults import MissingAttributeError, is_withheld, withhold_defaults
+from raftstorage.client.objects.records.kinds import is_collection_record
+from raftstorage.client.objects.strict import UntrackedChange
+from raftstorage.client.zodb import Broken, POSException
+from raftstorage.proto.tids import Z64, next_tid
+from transaction.interfaces import TransientError
 
 log = logging.getLogger(__name__)
 
@@ -344,7 +347,9 @@ class _StepRunner:
         step = self._step
         run = partial(self._transactions.run, note=self._note)
         for number in run(lambda connection: (get_state(connection, step.number) or {}).get("rebuild", ())):
-            from ..collections.indexing.repair import rebuild  # only programs that use collections load them
+            from raftstorage.client.collections.indexing.repair import (
+                rebuild,  # only programs that use collections load them
+            )
 
             try:
                 rebuild(run, number.to_bytes(8))

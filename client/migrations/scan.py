@@ -8,13 +8,12 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 from typing import Any
 
+from raftstorage.client.objects.records.classes import ClassResolver
 from raftstorage.client.objects.records.kinds import is_collection_record, resolve_class
+from raftstorage.client.storage.features import StorageFeatures
+from raftstorage.client.zodb import Broken, POSException
 from raftstorage.proto.records import RecordClass, record_class
 from raftstorage.proto.tids import AFTER_ALL_TIDS, Z64, next_tid
-
-from ..objects.records.classes import ClassResolver
-from ..storage.features import StorageFeatures
-from ..zodb import Broken, POSException
 
 
 def iter_records(storage: Any, start: bytes) -> Iterator[tuple[bytes, bytes]]:

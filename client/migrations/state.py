@@ -12,9 +12,8 @@ from datetime import datetime
 from typing import Any, NamedTuple
 
 from persistent.mapping import PersistentMapping
-
-from ..objects import Connection
-from .steps import Step
+from raftstorage.client.migrations.steps import Step
+from raftstorage.client.objects import Connection
 
 #: The key in the root object under which the mapping from step number to step state is stored.
 ROOT_KEY = "raftstorage.migrations"

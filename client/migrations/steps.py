@@ -11,8 +11,7 @@ from types import ModuleType
 from typing import Any, TypeVar
 
 from persistent import Persistent
-
-from ..objects import Connection
+from raftstorage.client.objects import Connection
 
 Stored = TypeVar("Stored", bound=Persistent)
 Result = TypeVar("Result")

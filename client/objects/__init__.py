@@ -4,20 +4,19 @@ Persistent objects are loaded when they are first used, and stored when their tr
 ZODB's format and work with any ZODB storage, but ZODB itself need not be installed.
 """
 
+from raftstorage.client.objects.aio import AsyncConnection, AsyncDatabase, open_async
+from raftstorage.client.objects.change_feed import Change, ChangeFeed, ChangesLost
+from raftstorage.client.objects.connection import Connection
+from raftstorage.client.objects.database import Database
+from raftstorage.client.objects.error_context import CannotBeStored
+from raftstorage.client.objects.history.entries import Committed
+from raftstorage.client.objects.history.revert_plan import RevertRefused
+from raftstorage.client.objects.indexes.audit import IndexMismatch
+from raftstorage.client.objects.load_guard import NotLoaded
+from raftstorage.client.objects.opening import open  # noqa: A004
+from raftstorage.client.objects.strict import UntrackedChange
 from raftstorage.client.storage.guards import ChangeInterrupted
-
-from ..zodb import POSException, blob
-from .aio import AsyncConnection, AsyncDatabase, open_async
-from .change_feed import Change, ChangeFeed, ChangesLost
-from .connection import Connection
-from .database import Database
-from .error_context import CannotBeStored
-from .history.entries import Committed
-from .history.revert_plan import RevertRefused
-from .indexes.audit import IndexMismatch
-from .load_guard import NotLoaded
-from .opening import open  # noqa: A004
-from .strict import UntrackedChange
+from raftstorage.client.zodb import POSException, blob
 
 Blob = blob.Blob
 ConflictError = POSException.ConflictError

@@ -32,20 +32,19 @@ from typing import Any, Protocol, Self, TypeVar, cast, overload
 
 from persistent import Persistent
 from raftstorage.client.errors import CommitOutcomeUnknown, StorageBusy
+from raftstorage.client.objects.change_feed import ChangeFeed
+from raftstorage.client.objects.connection import Connection, Root
+from raftstorage.client.objects.database import Database
+from raftstorage.client.objects.error_context import format_object
+from raftstorage.client.objects.load_guard import LoadGuard
+from raftstorage.client.objects.opening import open as open_database
+from raftstorage.client.objects.retries import RetryPolicy
+from raftstorage.client.objects.strict import guard_thread_transaction
+from raftstorage.client.options import validates_options
 from raftstorage.client.storage.commit.reservations import current_task, holds_reservation
 from raftstorage.client.storage.read.prefetch import follow_steps, list_children, prefetch_by_depth, to_steps
+from raftstorage.client.zodb import POSException
 from transaction.interfaces import TransientError
-
-from ..options import validates_options
-from ..zodb import POSException
-from .change_feed import ChangeFeed
-from .connection import Connection, Root
-from .database import Database
-from .error_context import format_object
-from .load_guard import LoadGuard
-from .opening import open as open_database
-from .retries import RetryPolicy
-from .strict import guard_thread_transaction
 
 Result = TypeVar("Result")
 

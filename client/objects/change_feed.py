@@ -18,16 +18,15 @@ from itertools import chain, islice, pairwise
 from typing import Any, NamedTuple, Self
 
 from persistent.TimeStamp import TimeStamp
+from raftstorage.client.objects.history.entries import decode_text
+from raftstorage.client.objects.records.graph import PREFETCH_BATCH_SIZE, load_record_before
+from raftstorage.client.storage.errors import zodb_errors
+from raftstorage.client.storage.features import StorageFeatures
+from raftstorage.client.zodb import POSException
 from raftstorage.proto.records import references
 from raftstorage.proto.tids import Z64, next_tid
 from raftstorage.proto.util.futures import wait_shielded
 from transaction.interfaces import TransientError
-
-from ..storage.errors import zodb_errors
-from ..storage.features import StorageFeatures
-from ..zodb import POSException
-from .history.entries import decode_text
-from .records.graph import PREFETCH_BATCH_SIZE, load_record_before
 
 log = logging.getLogger(__name__)
 

@@ -17,13 +17,13 @@ from __future__ import annotations
 from collections.abc import Callable, Container
 from typing import Any
 
-from ..zodb import POSException, blob
-from ..zodb.inline_values import HAS_INLINE_VALUES, detach_inline_values
-from .error_context import foreign_object_error, format_object
-from .indexes.update import IndexingConnection
-from .records.btrees import find_inline_leaf
-from .records.field_defaults import release_defaults
-from .records.kinds import is_collection, is_index_node
+from raftstorage.client.objects.error_context import foreign_object_error, format_object
+from raftstorage.client.objects.indexes.update import IndexingConnection
+from raftstorage.client.objects.records.btrees import find_inline_leaf
+from raftstorage.client.objects.records.field_defaults import release_defaults
+from raftstorage.client.objects.records.kinds import is_collection, is_index_node
+from raftstorage.client.zodb import POSException, blob
+from raftstorage.client.zodb.inline_values import HAS_INLINE_VALUES, detach_inline_values
 
 
 class ChangeSerializer:

@@ -16,13 +16,12 @@ from typing import Any, NamedTuple
 
 from persistent import Persistent
 from persistent.wref import WeakRef
+from raftstorage.client.objects.interfaces import ObjectReader
+from raftstorage.client.objects.records.btrees import is_tree
 from raftstorage.client.storage.guards import is_btree_node
+from raftstorage.client.zodb import POSException
+from raftstorage.client.zodb.pickles import Pickler
 from raftstorage.proto.tids import Z64
-
-from ..zodb import POSException
-from ..zodb.pickles import Pickler
-from .interfaces import ObjectReader
-from .records.btrees import is_tree
 
 #: The number of values to visit when searching for an object's path. This takes a few milliseconds.
 MAX_PATH_SEARCH_VALUES = 10_000

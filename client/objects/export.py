@@ -19,17 +19,16 @@ from pathlib import Path
 from typing import IO, Any
 
 from persistent import Persistent
+from raftstorage.client.objects.error_context import format_error
+from raftstorage.client.objects.indexes.update import IndexingConnection
+from raftstorage.client.objects.interfaces import DatabaseContext, ObjectReader, ObjectWriter
+from raftstorage.client.objects.records.conflict_resolution import PersistentReference, dump_record
+from raftstorage.client.objects.records.graph import traverse
+from raftstorage.client.objects.records.index_state import attributes_in, pop_index_state
+from raftstorage.client.objects.records.kinds import is_blob, is_collection_record
+from raftstorage.client.objects.records.serialize import Unpickler
+from raftstorage.client.zodb import Broken, POSException
 from raftstorage.proto.records import references
-
-from ..zodb import Broken, POSException
-from .error_context import format_error
-from .indexes.update import IndexingConnection
-from .interfaces import DatabaseContext, ObjectReader, ObjectWriter
-from .records.conflict_resolution import PersistentReference, dump_record
-from .records.graph import traverse
-from .records.index_state import attributes_in, pop_index_state
-from .records.kinds import is_blob, is_collection_record
-from .records.serialize import Unpickler
 
 log = logging.getLogger(__name__)
 

@@ -10,12 +10,11 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any, Protocol
 
 from persistent import Persistent, PickleCache
-
-from .changes.commit_plan import CommitPlan
-from .changes.read_set import ReadSet
-from .changes.savepoint_store import SavepointStore
-from .mvcc import Snapshot
-from .records.classes import ClassResolver
+from raftstorage.client.objects.changes.commit_plan import CommitPlan
+from raftstorage.client.objects.changes.read_set import ReadSet
+from raftstorage.client.objects.changes.savepoint_store import SavepointStore
+from raftstorage.client.objects.mvcc import Snapshot
+from raftstorage.client.objects.records.classes import ClassResolver
 
 
 class DatabaseContext(Protocol):

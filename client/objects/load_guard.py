@@ -8,10 +8,17 @@ import logging
 from collections.abc import Callable
 from typing import Any
 
-from ..zodb import POSException
-from .error_context import BTREE_NODE, Route, find_route, format_dotted_path, format_object, format_route
-from .interfaces import ObjectReader
-from .records.btrees import is_interior_node
+from raftstorage.client.objects.error_context import (
+    BTREE_NODE,
+    Route,
+    find_route,
+    format_dotted_path,
+    format_object,
+    format_route,
+)
+from raftstorage.client.objects.interfaces import ObjectReader
+from raftstorage.client.objects.records.btrees import is_interior_node
+from raftstorage.client.zodb import POSException
 
 log = logging.getLogger(__name__)
 

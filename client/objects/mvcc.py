@@ -13,15 +13,14 @@ from typing import Any, Protocol
 from weakref import ref
 
 from persistent.TimeStamp import TimeStamp
+from raftstorage.client.storage.commit.reservations import Reservation, reserve_for_retry
+from raftstorage.client.storage.errors import OpenedBeforeFork
+from raftstorage.client.storage.features import StorageFeatures
+from raftstorage.client.storage.guards import historical_read, invalidated_read
+from raftstorage.client.storage.history.snapshot_reader import SnapshotReader
+from raftstorage.client.zodb import POSException
 from raftstorage.proto.records import references
 from raftstorage.proto.tids import Z64, next_tid
-
-from ..storage.commit.reservations import Reservation, reserve_for_retry
-from ..storage.errors import OpenedBeforeFork
-from ..storage.features import StorageFeatures
-from ..storage.guards import historical_read, invalidated_read
-from ..storage.history.snapshot_reader import SnapshotReader
-from ..zodb import POSException
 
 #: After a contended commit, the winner waits for WAIT_FACTOR times the duration of its transaction, within the
 #: minimum and maximum, so that other transactions get a turn.

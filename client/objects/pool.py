@@ -8,7 +8,7 @@ from collections.abc import Callable
 from contextlib import ExitStack
 from weakref import WeakSet
 
-from .connection import Connection
+from raftstorage.client.objects.connection import Connection
 
 
 class ConnectionPool:

@@ -5,9 +5,8 @@ from __future__ import annotations
 import random
 
 from raftstorage.client.errors import ClientDisconnected, StorageBusy
+from raftstorage.client.zodb import POSException
 from transaction.interfaces import TransientError
-
-from ..zodb import POSException
 
 #: Default time limit for retries. Web clients and reverse proxies wait longer than this for a response.
 DEFAULT_RETRY_TIMEOUT_SECONDS = 10.0

@@ -23,13 +23,7 @@ from typing import Any, NamedTuple
 import transaction
 from persistent import Persistent
 from persistent.wref import WeakRef
-from raftstorage.client.storage.guards import is_btree_node, is_vetoed
-from raftstorage.proto.records import references as references_in
-from transaction.interfaces import NoTransaction
-
-from ..zodb import Broken, POSException
-from ..zodb.pickles import Pickler, dumps
-from .error_context import (
+from raftstorage.client.objects.error_context import (
     BTREE_NODE,
     MEMBERS_STEP,
     Route,
@@ -40,10 +34,15 @@ from .error_context import (
     format_route,
     is_container,
 )
-from .interfaces import ObjectWriter
-from .records.classes import ClassResolver
-from .records.field_defaults import embedded_fields, with_missing_fields
-from .records.serialize import Unpickler
+from raftstorage.client.objects.interfaces import ObjectWriter
+from raftstorage.client.objects.records.classes import ClassResolver
+from raftstorage.client.objects.records.field_defaults import embedded_fields, with_missing_fields
+from raftstorage.client.objects.records.serialize import Unpickler
+from raftstorage.client.storage.guards import is_btree_node, is_vetoed
+from raftstorage.client.zodb import Broken, POSException
+from raftstorage.client.zodb.pickles import Pickler, dumps
+from raftstorage.proto.records import references as references_in
+from transaction.interfaces import NoTransaction
 
 #: A stand-in for the class pickle that precedes the state in a record.
 DUMMY_CLASS_PICKLE = dumps(None)

@@ -9,12 +9,9 @@ import math
 from collections.abc import Generator, Set
 from typing import NamedTuple, Protocol
 
-from raftstorage.proto import BLOB_CHUNK_BYTES, LARGE_CHUNK_BYTES
-from raftstorage.proto import storage_pb2 as pb
-
-from .balancer import Leadership, Replica
-from .corruption import CorruptionReports
-from .retry import (
+from raftstorage.client.routing.balancer import Leadership, Replica
+from raftstorage.client.routing.corruption import CorruptionReports
+from raftstorage.client.routing.retry import (
     LEADER_RETRY_REASONS,
     OVERLOAD_REASONS,
     READ_RETRY_REASONS,
@@ -33,7 +30,9 @@ from .retry import (
     read_timeout_error,
     retry_after_seconds,
 )
-from .space_wait import SpaceWait
+from raftstorage.client.routing.space_wait import SpaceWait
+from raftstorage.proto import BLOB_CHUNK_BYTES, LARGE_CHUNK_BYTES
+from raftstorage.proto import storage_pb2 as pb
 
 #: Another chunk is sent only while fewer bytes than this are unacknowledged. This stays below the leader's limit
 #: for a session's queued chunks.

@@ -10,10 +10,9 @@ from __future__ import annotations
 import copy
 
 from raftstorage.client.errors import BlobDamaged, DataCorrupt
+from raftstorage.client.routing.balancer import ReplicaTable
+from raftstorage.client.routing.retry import Call
 from raftstorage.proto import storage_pb2 as pb
-
-from .balancer import ReplicaTable
-from .retry import Call
 
 #: Each narrowing divides the size of a batch or a page by this number.
 NARROWING_FACTOR = 8

@@ -12,14 +12,13 @@ from collections import deque
 from collections.abc import Sequence
 from typing import NamedTuple, Protocol
 
+from raftstorage.client.routing import handshake
+from raftstorage.client.routing.balancer import Replica
+from raftstorage.client.routing.handshake import Timeline
+from raftstorage.client.routing.retry import new_tuple
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.epochs import MAX_EPOCHS
 from raftstorage.proto.tids import Z64, previous_tid
-
-from . import handshake
-from .balancer import Replica
-from .handshake import Timeline
-from .retry import new_tuple
 
 
 class Verdict(enum.Enum):

@@ -22,7 +22,7 @@ from collections import deque
 from collections.abc import Callable, Container
 from dataclasses import dataclass, field
 
-from .balancer import Replica, ReplicaTable
+from raftstorage.client.routing.balancer import Replica, ReplicaTable
 
 TICK_SECONDS = 0.02
 #: A replica is late at a delay of MIN_LATE_TICKS plus LATE_FACTOR times the delay of the best replica. That is

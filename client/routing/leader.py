@@ -20,10 +20,8 @@ from collections.abc import Callable, Collection, Generator
 from typing import NamedTuple
 
 from raftstorage.client.errors import ClusterError
-from raftstorage.proto import storage_pb2 as pb
-
-from .balancer import Replica
-from .retry import (
+from raftstorage.client.routing.balancer import Replica
+from raftstorage.client.routing.retry import (
     OVERLOAD_REASONS,
     UNKNOWN_OUTCOME_REASONS,
     VOTE_LOST_REASONS,
@@ -46,7 +44,8 @@ from .retry import (
     retry_after_seconds,
     without_blobs,
 )
-from .space_wait import SpaceWait
+from raftstorage.client.routing.space_wait import SpaceWait
+from raftstorage.proto import storage_pb2 as pb
 
 #: A busy leader is not retried this close to the deadline. Its response would arrive too late, and the call would
 #: fail with a timeout instead of the leader's reason.

@@ -17,12 +17,10 @@ import enum
 import math
 from collections.abc import Callable
 
-from raftstorage.proto import storage_pb2 as pb
-
-from .balancer import Replica
-from .corruption import CorruptionReports, narrow_call
-from .payload import NO_PARTS
-from .retry import (
+from raftstorage.client.routing.balancer import Replica
+from raftstorage.client.routing.corruption import CorruptionReports, narrow_call
+from raftstorage.client.routing.payload import NO_PARTS
+from raftstorage.client.routing.retry import (
     READ_RETRY_REASONS,
     Backoff,
     Call,
@@ -39,6 +37,7 @@ from .retry import (
     read_timeout_error,
     retry_after_seconds,
 )
+from raftstorage.proto import storage_pb2 as pb
 
 #: Calls that scan the database. Each keeps its node busy for a while.
 SCAN_CALLS = frozenset({"read_transactions", "current_records"})

@@ -4,11 +4,10 @@ from __future__ import annotations
 
 import math
 
+from raftstorage.client.routing.balancer import Replica, ReplicaTable
+from raftstorage.client.routing.retry import OVERLOAD_REASONS, Call
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.transport.relay import Route
-
-from .balancer import Replica, ReplicaTable
-from .retry import OVERLOAD_REASONS, Call
 
 #: How long a direct connection has to succeed before relays are tried. When a node crashes, the other nodes thus
 #: hold their election before all clients ask them for a relay.

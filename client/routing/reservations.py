@@ -2,9 +2,8 @@
 
 from __future__ import annotations
 
+from raftstorage.client.routing.retry import Call, Context, Flow, Response, Send, Step, StreamLost
 from raftstorage.proto import storage_pb2 as pb
-
-from .retry import Call, Context, Flow, Response, Send, Step, StreamLost
 
 #: A retry holds its objects for this multiple of the failed attempt's duration, within these bounds. The leader
 #: applies the operator's limit as well.

@@ -26,11 +26,10 @@ from raftstorage.client.errors import (
     StorageBusy,
     StorageFull,
 )
+from raftstorage.client.routing.balancer import Replica, ReplicaTable
+from raftstorage.client.routing.payload import NO_PARTS, Body, BodyWithBlobs, LargeBody, Parts
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.carried_blobs import CarriedBlob
-
-from .balancer import Replica, ReplicaTable
-from .payload import NO_PARTS, Body, BodyWithBlobs, LargeBody, Parts
 
 #: The node is overloaded or low on disk space. It may accept the call later.
 OVERLOAD_REASONS = frozenset({pb.BUSY, pb.STORAGE_FULL})

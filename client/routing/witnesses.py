@@ -12,9 +12,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from operator import attrgetter
 
+from raftstorage.client.routing.balancer import Replica, ReplicaTable
 from raftstorage.proto import storage_pb2 as pb
-
-from .balancer import Replica, ReplicaTable
 
 #: The weight of a new sample in `Replica.witness_seconds`.
 SAMPLE_WEIGHT = 0.25

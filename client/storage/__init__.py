@@ -1,5 +1,5 @@
 """`ClientStorage`: the ZODB storage interfaces, implemented on top of a cluster or an embedded database."""
 
-from .storage import ClientStorage
+from raftstorage.client.storage.storage import ClientStorage
 
 __all__ = ["ClientStorage"]

@@ -5,12 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 from typing import Any, Protocol
 
+from raftstorage.client.routing.payload import Record
+from raftstorage.client.storage.history.undo import PAGE_SIZE, Description, parse_undo_id
+from raftstorage.client.zodb import ConflictResolvingStorage, POSException
 from raftstorage.proto.records import may_be_indexed, may_have_attribute
 from raftstorage.proto.tids import AFTER_ALL_TIDS
-
-from ..routing.payload import Record
-from ..zodb import ConflictResolvingStorage, POSException
-from .history.undo import PAGE_SIZE, Description, parse_undo_id
 
 
 class _PendingChanges(Protocol):

@@ -9,19 +9,18 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
 
+from raftstorage.client.cluster import Call, Cluster
 from raftstorage.client.cluster.calls import blobs as remote
 from raftstorage.client.errors import RequestRefused
+from raftstorage.client.storage.blob_staging import PendingBlobs, require_blob_support
+from raftstorage.client.storage.commit.tpc import ActiveTransaction
+from raftstorage.client.storage.errors import ClientDisconnected, PackedAway, zodb_errors
+from raftstorage.client.storage.private_directory import PrivateDirectory
+from raftstorage.client.zodb import POSException, stack
 from raftstorage.proto import storage_pb2 as pb
 
-from ..cluster import Call, Cluster
-from ..zodb import POSException, stack
-from .blob_staging import PendingBlobs, require_blob_support
-from .commit.tpc import ActiveTransaction
-from .errors import ClientDisconnected, PackedAway, zodb_errors
-from .private_directory import PrivateDirectory
-
 if TYPE_CHECKING:
-    from ..blobs import BlobDirectory
+    from raftstorage.client.blobs import BlobDirectory
 
 T = TypeVar("T")
 
@@ -40,7 +39,7 @@ def refuse_blob_storage_wrapper() -> None:
 
 def _import_blob_directory() -> type[BlobDirectory]:
     try:
-        from ..blobs import BlobDirectory
+        from raftstorage.client.blobs import BlobDirectory
     except ModuleNotFoundError as error:
         if error.name != "fcntl":
             raise

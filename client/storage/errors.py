@@ -5,12 +5,11 @@ from __future__ import annotations
 from collections.abc import Collection
 
 from raftstorage.client import errors as cluster
+from raftstorage.client.zodb import LockError, POSException
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.records import record_class
 from raftstorage.proto.tids import Z64
 from raftstorage.proto.util.text import sanitize_text
-
-from ..zodb import LockError, POSException
 
 
 class ClientDisconnected(cluster.ClientDisconnected, POSException.StorageError):

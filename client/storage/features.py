@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import Any
 
-from ..zodb import interfaces
+from raftstorage.client.zodb import interfaces
 
 
 @dataclass(frozen=True, slots=True)

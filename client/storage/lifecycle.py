@@ -25,10 +25,9 @@ from typing import Any, Protocol
 from weakref import WeakSet
 
 from raftstorage.client import errors as cluster
+from raftstorage.client.cluster import Cluster
+from raftstorage.client.storage.errors import ClientDisconnected, OpenedBeforeFork
 from raftstorage.proto.util.forks import check_fork, register_fork_reset
-
-from ..cluster import Cluster
-from .errors import ClientDisconnected, OpenedBeforeFork
 
 log = logging.getLogger(__name__)
 

@@ -25,7 +25,7 @@ from raftstorage.proto.transport.sockets import close_after_fork
 from raftstorage.proto.util.forks import check_fork, register_fork_reset
 
 if TYPE_CHECKING:
-    from .worker_metrics import WorkerRegistry
+    from raftstorage.client.storage.worker_metrics import WorkerRegistry
 
 log = logging.getLogger(__name__)
 
@@ -49,7 +49,7 @@ class _Handler(WSGIRequestHandler):
 def _join_workers(address: str, registry: CollectorRegistry) -> WorkerRegistry | None:
     """Return a registry of all processes that use `address`, or None if this process can serve only its own."""
     if registry is REGISTRY and (directory := get_multiprocess_directory()) and sys.platform != "win32":
-        from .worker_metrics import WorkerRegistry
+        from raftstorage.client.storage.worker_metrics import WorkerRegistry
 
         try:
             return WorkerRegistry(Path(directory), address)

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from ..cache import RecordCache
-from ..cluster.snapshots.invalidations import InvalidationQueue
-from .oids import OidAllocator
+from raftstorage.client.cache import RecordCache
+from raftstorage.client.cluster.snapshots.invalidations import InvalidationQueue
+from raftstorage.client.storage.oids import OidAllocator
 
 
 class Notifier:

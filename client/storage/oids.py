@@ -6,12 +6,11 @@ import threading
 import time
 from collections.abc import Iterable
 
+from raftstorage.client.cluster import Call, Cluster
+from raftstorage.client.routing.space_wait import APPLICATION_SPACE_TIMEOUT_SECONDS
 from raftstorage.proto import OID_SKIP_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.oids import skip_oids
-
-from ..cluster import Call, Cluster
-from ..routing.space_wait import APPLICATION_SPACE_TIMEOUT_SECONDS
 
 MIN_RANGE_SIZE = 64
 MAX_RANGE_SIZE = 4096

@@ -6,17 +6,16 @@ import logging
 import time
 from collections.abc import Callable
 
+from raftstorage.client.cache import RecordCache
 from raftstorage.client.cluster import Cluster
 from raftstorage.client.cluster.calls import admin, gc_marker
+from raftstorage.client.routing.space_wait import APPLICATION_SPACE_TIMEOUT_SECONDS
+from raftstorage.client.storage.commit.tpc import require_history_support
+from raftstorage.client.storage.errors import zodb_errors
+from raftstorage.client.storage.multidb import has_other_databases
+from raftstorage.client.zodb import POSException
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tids import days_before, timestamp_tid
-
-from ..cache import RecordCache
-from ..routing.space_wait import APPLICATION_SPACE_TIMEOUT_SECONDS
-from ..zodb import POSException
-from .commit.tpc import require_history_support
-from .errors import zodb_errors
-from .multidb import has_other_databases
 
 log = logging.getLogger(__name__)
 

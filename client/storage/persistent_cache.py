@@ -11,6 +11,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 
+from raftstorage.client.cache import RecordCache
+from raftstorage.client.cluster import Call, Cluster
 from raftstorage.client.errors import (
     CacheResumeFailed,
     ClientDisconnected,
@@ -18,16 +20,13 @@ from raftstorage.client.errors import (
     RequestRefused,
     WrongCluster,
 )
+from raftstorage.client.zodb import POSException
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tids import Z64, next_tid
 from raftstorage.proto.util.forks import identify_process
 
-from ..cache import RecordCache
-from ..cluster import Call, Cluster
-from ..zodb import POSException
-
 if TYPE_CHECKING:
-    from ..cache.disk import CacheFile
+    from raftstorage.client.cache.disk import CacheFile
 
 log = logging.getLogger(__name__)
 
@@ -78,7 +77,7 @@ def open_cached(
 
 def _open_cache_file(path: Path) -> CacheFile | None:
     try:
-        from ..cache.disk import CacheFile
+        from raftstorage.client.cache.disk import CacheFile
     except ModuleNotFoundError as error:
         if error.name != "fcntl":
             raise

@@ -12,7 +12,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from . import blob, stack
+from raftstorage.client.zodb import blob, stack
 
 
 def set_committed_file(obj: blob.Blob, path: str) -> None:

@@ -8,8 +8,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from pathlib import Path
 
-from . import cli, client_options, exceptions, helm_values, metrics, node_options, python_api
-from .markdown import ROOT
+from docs.generate import cli, client_options, exceptions, helm_values, metrics, node_options, python_api
+from docs.generate.markdown import ROOT
 
 COMMAND = "python -m docs.generate"
 REFERENCE_DIRECTORY = ROOT / "docs" / "reference"

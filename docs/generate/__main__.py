@@ -3,7 +3,7 @@
 import argparse
 import sys
 
-from . import COMMAND, find_stale_pages
+from docs.generate import COMMAND, find_stale_pages
 
 parser = argparse.ArgumentParser(prog=COMMAND, description="Regenerate the reference pages in docs/reference.")
 parser.add_argument("--check", action="store_true", help="write nothing; exit with status 1 if a page is stale")

@@ -11,7 +11,7 @@ from xml.etree import ElementTree
 from raftstorage import client
 from raftstorage.client.config.options import OPTIONS
 
-from .markdown import ROOT, code, format_default, parse_section, table
+from docs.generate.markdown import ROOT, code, format_default, parse_section, table
 
 INTRODUCTION = """\
 A storage option can be an argument of `ClientStorage` or `raftstorage.client.open`, a query parameter of a

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 
-from .markdown import ROOT, code, table
+from docs.generate.markdown import ROOT, code, table
 
 INTRODUCTION = """\
 The settings of the chart in `helm/raftstorage`, with their defaults.

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from raftstorage.proto.settings.node_flags import Group, list_flags
 
-from .markdown import code, table
+from docs.generate.markdown import code, table
 
 INTRODUCTION = """\
 These are the options of `raftstorage serve`, which runs one node. Only `--dir` is required. A SIZE is a number of

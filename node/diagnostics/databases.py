@@ -5,12 +5,11 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from raftstorage.node.diagnostics.backups import is_usable_backup
+from raftstorage.node.diagnostics.status import NodeStatus, cluster_time, find_current_reply, list_replies
 from raftstorage.proto import admin_pb2 as pb
 from raftstorage.proto.databases import DEFAULT_DATABASE
 from raftstorage.proto.tids import tid_to_seconds
-
-from .backups import is_usable_backup
-from .status import NodeStatus, cluster_time, find_current_reply, list_replies
 
 
 @dataclass(frozen=True, slots=True)

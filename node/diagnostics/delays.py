@@ -6,15 +6,14 @@ import re
 from collections.abc import Iterator, Sequence
 from typing import cast
 
+from raftstorage.node.diagnostics.finding import Finding
+from raftstorage.node.diagnostics.refusals import list_databases
+from raftstorage.node.diagnostics.status import NodeStatus, find_current_reply, leader_of
 from raftstorage.proto.addresses import UNIX_PREFIX, join_database
 from raftstorage.proto.delays import ALL_JOBS, describe_delay, explain_delay, quote_subscriber
 from raftstorage.proto.settings.upkeep import PACK
 from raftstorage.proto.storage_pb2 import Delay
 from raftstorage.proto.util.text import quote_argument
-
-from .finding import Finding
-from .refusals import list_databases
-from .status import NodeStatus, find_current_reply, leader_of
 
 #: The name of a backup's subscriber: the location, which is cut off at the start if it is long, and a short id.
 _BACKUP_NAME = re.compile(r"(?=.{,99}$)(.+?)(/databases/[0-9a-f]{32})? [0-9a-f]{8}")

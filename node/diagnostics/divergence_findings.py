@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from .finding import Finding
-from .status import NodeStatus, list_replies
+from raftstorage.node.diagnostics.finding import Finding
+from raftstorage.node.diagnostics.status import NodeStatus, list_replies
 
 
 def check_divergence(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:

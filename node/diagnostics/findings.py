@@ -7,18 +7,14 @@ from collections.abc import Iterator, Sequence, Set
 from itertools import permutations
 from typing import Literal
 
-from raftstorage.proto import admin_pb2 as pb
-from raftstorage.proto.tids import tid_to_seconds
-from raftstorage.proto.util.text import format_count, quote_argument
-
-from .data_findings import check_databases
-from .divergence_findings import check_divergence
-from .finding import Finding
-from .installation import Adviser
-from .job_findings import check_jobs
-from .machine_findings import check_machines
-from .problems import split_problem
-from .status import (
+from raftstorage.node.diagnostics.data_findings import check_databases
+from raftstorage.node.diagnostics.divergence_findings import check_divergence
+from raftstorage.node.diagnostics.finding import Finding
+from raftstorage.node.diagnostics.installation import Adviser
+from raftstorage.node.diagnostics.job_findings import check_jobs
+from raftstorage.node.diagnostics.machine_findings import check_machines
+from raftstorage.node.diagnostics.problems import split_problem
+from raftstorage.node.diagnostics.status import (
     MAX_STALL_SECONDS,
     MAX_UNCOMMITTED_SECONDS,
     SHORT_ID_LENGTH,
@@ -39,7 +35,10 @@ from .status import (
     list_versions,
     list_voters,
 )
-from .zone_findings import check_leader_zone
+from raftstorage.node.diagnostics.zone_findings import check_leader_zone
+from raftstorage.proto import admin_pb2 as pb
+from raftstorage.proto.tids import tid_to_seconds
+from raftstorage.proto.util.text import format_count, quote_argument
 
 #: A member is reported as lagging if it is behind by more than this many seconds or log entries.
 MAX_LAG_SECONDS = 10.0

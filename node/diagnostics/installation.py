@@ -5,9 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from raftstorage.node.diagnostics.status import NodeStatus, find_current_reply, list_replies
 from raftstorage.proto.settings.upkeep import BACKUP_TRY, FOLLOW, OFFLOAD
-
-from .status import NodeStatus, find_current_reply, list_replies
 
 #: The chart's component of each job whose pods have another name.
 _COMPONENTS = {OFFLOAD: "offloader", FOLLOW: "follower"}

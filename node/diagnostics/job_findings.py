@@ -4,6 +4,17 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
+from raftstorage.node.diagnostics.delays import check_delays
+from raftstorage.node.diagnostics.finding import Finding
+from raftstorage.node.diagnostics.installation import Adviser
+from raftstorage.node.diagnostics.status import (
+    NodeStatus,
+    cluster_time,
+    find_current_reply,
+    find_leader_reply,
+    list_replies,
+)
+from raftstorage.node.diagnostics.upkeep import describe_differences, format_names, is_overdue
 from raftstorage.proto import UPKEEP_LEVEL
 from raftstorage.proto.settings.upkeep import (
     BACKUP,
@@ -15,12 +26,6 @@ from raftstorage.proto.settings.upkeep import (
     UNRESOLVED,
 )
 from raftstorage.proto.util.text import quote_argument
-
-from .delays import check_delays
-from .finding import Finding
-from .installation import Adviser
-from .status import NodeStatus, cluster_time, find_current_reply, find_leader_reply, list_replies
-from .upkeep import describe_differences, format_names, is_overdue
 
 #: The offloader is reported if its last complete pass is older than this.
 MAX_OFFLOADER_AGE_SECONDS = 1.5 * 86_400

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from .finding import Finding
-from .installation import Adviser
-from .status import NodeStatus, find_current_reply, list_replies, list_voters
+from raftstorage.node.diagnostics.finding import Finding
+from raftstorage.node.diagnostics.installation import Adviser
+from raftstorage.node.diagnostics.status import NodeStatus, find_current_reply, list_replies, list_voters
 
 #: Fewer voters survive no loss, wherever they run.
 MIN_REDUNDANT_VOTERS = 3

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
+from raftstorage.node.diagnostics.installation import Adviser
+from raftstorage.node.diagnostics.problems import CORRUPTION_PAGE
+from raftstorage.node.diagnostics.status import NodeStatus, find_leader_reply, list_replies, list_voters
+from raftstorage.node.diagnostics.upkeep import list_upkeep_notices
 from raftstorage.proto.util.text import format_count, format_duration, format_size
-
-from .installation import Adviser
-from .problems import CORRUPTION_PAGE
-from .status import NodeStatus, find_leader_reply, list_replies, list_voters
-from .upkeep import list_upkeep_notices
 
 #: A disk is low on space below this multiple of its reserve. Packs and the alert use the same limit.
 LOW_SPACE_RESERVES = 2

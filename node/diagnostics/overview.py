@@ -8,14 +8,11 @@ from dataclasses import dataclass
 from operator import itemgetter
 from typing import NamedTuple
 
-from raftstorage.proto import admin_pb2 as pb
-from raftstorage.proto.util.text import format_duration, format_size
-
-from .databases import DatabaseSummary, summarize_databases
-from .finding import Finding
-from .findings import Health, assess_health, diagnose
-from .notices import list_notices
-from .status import (
+from raftstorage.node.diagnostics.databases import DatabaseSummary, summarize_databases
+from raftstorage.node.diagnostics.finding import Finding
+from raftstorage.node.diagnostics.findings import Health, assess_health, diagnose
+from raftstorage.node.diagnostics.notices import list_notices
+from raftstorage.node.diagnostics.status import (
     SHORT_ID_LENGTH,
     NodeStatus,
     cluster_time,
@@ -24,6 +21,8 @@ from .status import (
     find_leader_reply,
     list_replies,
 )
+from raftstorage.proto import admin_pb2 as pb
+from raftstorage.proto.util.text import format_duration, format_size
 
 #: Rates are averaged over a window of this many seconds.
 RATE_WINDOW_SECONDS = 5

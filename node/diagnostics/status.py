@@ -9,11 +9,10 @@ import re
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from raftstorage.node.diagnostics.refusals import find_refusal, list_databases
 from raftstorage.proto import admin_pb2 as pb
 from raftstorage.proto.records import record_class
 from raftstorage.proto.util.text import sanitize_text
-
-from .refusals import find_refusal, list_databases
 
 #: The number of leading digits of a client id that are displayed.
 SHORT_ID_LENGTH = 8

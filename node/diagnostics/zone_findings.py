@@ -4,12 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
+from raftstorage.node.diagnostics.finding import Finding
+from raftstorage.node.diagnostics.installation import Adviser
+from raftstorage.node.diagnostics.status import NodeStatus, find_leader_reply, list_replies
 from raftstorage.proto.admin_pb2 import ZoneStatus
 from raftstorage.proto.util.text import format_duration
-
-from .finding import Finding
-from .installation import Adviser
-from .status import NodeStatus, find_leader_reply, list_replies
 
 _SAME_OPTION = "run all voters with the same --leader-zone, unless you want to keep leadership away from one"
 _CHECK_POD_ZONES = "check the value leaderZone, and the label topology.kubernetes.io/zone of the voters' pods"

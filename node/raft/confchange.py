@@ -5,14 +5,14 @@ from __future__ import annotations
 from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
-from . import transfer
-from .membership import Change, Membership, MembershipError, apply_change, leave_joint
-from .quorum import majority
-from .tracker import PeerProgress, ProgressState
-from .types import Entry, EntryKind, NotLeader, Role
+from raftstorage.node.raft import transfer
+from raftstorage.node.raft.membership import Change, Membership, MembershipError, apply_change, leave_joint
+from raftstorage.node.raft.quorum import majority
+from raftstorage.node.raft.tracker import PeerProgress, ProgressState
+from raftstorage.node.raft.types import Entry, EntryKind, NotLeader, Role
 
 if TYPE_CHECKING:
-    from .core import RaftCore
+    from raftstorage.node.raft.core import RaftCore
 
 
 @dataclass(slots=True)

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from . import election, follower, leader, snapshots
-from .membership import Membership
-from .read_index import Read
-from .types import EntryKind, Message, MessageType, Role
+from raftstorage.node.raft import election, follower, leader, snapshots
+from raftstorage.node.raft.membership import Membership
+from raftstorage.node.raft.read_index import Read
+from raftstorage.node.raft.types import EntryKind, Message, MessageType, Role
 
 if TYPE_CHECKING:
-    from .core import RaftCore
+    from raftstorage.node.raft.core import RaftCore
 
 
 #: Exclusive upper bound on terms and indexes, so that no message from a peer can make them overflow 64 bits.

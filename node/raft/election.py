@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from . import evidence
-from .quorum import has_quorum, is_vote_lost
-from .types import HardState, Message, MessageType, Role
+from raftstorage.node.raft import evidence
+from raftstorage.node.raft.quorum import has_quorum, is_vote_lost
+from raftstorage.node.raft.types import HardState, Message, MessageType, Role
 
 if TYPE_CHECKING:
-    from .core import RaftCore
+    from raftstorage.node.raft.core import RaftCore
 
 
 def campaign(core: RaftCore, *, pre: bool, transfer: bool = False) -> None:

@@ -23,10 +23,10 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from .types import MessageType
+from raftstorage.node.raft.types import MessageType
 
 if TYPE_CHECKING:
-    from .core import RaftCore
+    from raftstorage.node.raft.core import RaftCore
 
 #: Ticks between the campaigns of voters whose leader is gone. With 2, they are at least one full tick apart.
 STAGGER_TICKS = 2

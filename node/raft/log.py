@@ -11,8 +11,8 @@ from collections import deque
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
-from .membership import Membership
-from .types import Entry, EntryKind, LogReader, RaftInvariantError, SnapshotBase
+from raftstorage.node.raft.membership import Membership
+from raftstorage.node.raft.types import Entry, EntryKind, LogReader, RaftInvariantError, SnapshotBase
 
 
 @dataclass(slots=True)

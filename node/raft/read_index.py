@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from itertools import takewhile
 from typing import NamedTuple
 
-from .types import ReadState
+from raftstorage.node.raft.types import ReadState
 
 #: With this many rounds in flight, new reads cause no further heartbeat. They share the next periodic one.
 MAX_ROUNDS = 4

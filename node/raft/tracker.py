@@ -6,7 +6,7 @@ import enum
 from collections import deque
 from dataclasses import dataclass, field
 
-from .types import Config
+from raftstorage.node.raft.types import Config
 
 
 class ProgressState(enum.StrEnum):

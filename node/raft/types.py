@@ -12,7 +12,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple, Protocol
 
-from .membership import Membership
+from raftstorage.node.raft.membership import Membership
 
 
 class EntryKind(enum.IntEnum):

@@ -25,11 +25,10 @@ from typing import TYPE_CHECKING, Any
 from flask import Flask, Response, render_template
 from raftstorage.client.zodb import POSException
 from raftstorage.node.diagnostics.theme import THEME_CSS
+from raftstorage.ops.browser.source import NotFound, ReferenceIndex, Source
+from raftstorage.ops.browser.views import HistoryPages, ObjectPages, ReferencePages
 from raftstorage.ops.inspection.memory_limit import OUT_OF_MEMORY, limit_memory
 from raftstorage.ops.output.errors import CommandError
-
-from .source import NotFound, ReferenceIndex, Source
-from .views import HistoryPages, ObjectPages, ReferencePages
 
 if TYPE_CHECKING:
     from collections.abc import Iterable

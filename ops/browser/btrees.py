@@ -26,11 +26,10 @@ from raftstorage.client.objects.records.index_state import (
     unpack_text_leaf,
 )
 from raftstorage.client.objects.records.kinds import COLLECTION_ATTRIBUTES
+from raftstorage.ops.browser.search import is_key_less
+from raftstorage.ops.browser.values import Element, LazyElements, get_attribute, get_attributes, get_elements
 from raftstorage.ops.inspection.pickle_reader import SET, Instance, Pairs, RecordSummary, Reference
 from raftstorage.proto.util.text import format_count
-
-from .search import is_key_less
-from .values import Element, LazyElements, get_attribute, get_attributes, get_elements
 
 _BTREE_CLASS_PATTERN = re.compile(r"BTrees\.\w+\.(?:[A-Z][A-Z]|fs)(?P<kind>BTree|TreeSet|Bucket|Set)(?:Py)?")
 _LEAF_KINDS = ("Bucket", "Set")

@@ -9,10 +9,9 @@ from typing import TYPE_CHECKING, Any
 
 from flask import Flask, render_template, request
 from raftstorage.client.zodb import POSException
+from raftstorage.ops.browser.app import create_app
+from raftstorage.ops.browser.source import Source
 from werkzeug.exceptions import BadGateway
-
-from .app import create_app
-from .source import Source
 
 if TYPE_CHECKING:
     from wsgiref.types import StartResponse, WSGIEnvironment

@@ -7,10 +7,9 @@ from difflib import SequenceMatcher
 from itertools import chain, islice
 from typing import Any, NamedTuple
 
+from raftstorage.ops.browser.btrees import Contents, children_of, extract_contents
+from raftstorage.ops.browser.values import Comparator, Element, get_elements, hashable_key, is_set, to_python
 from raftstorage.ops.inspection.pickle_reader import SET, Instance, Pairs, RecordSummary
-
-from .btrees import Contents, children_of, extract_contents
-from .values import Comparator, Element, get_elements, hashable_key, is_set, to_python
 
 #: The maximum number of changes computed for one object. A page shows fewer.
 MAX_CHANGES = 1000

@@ -11,15 +11,14 @@ from dataclasses import dataclass, field
 from itertools import islice
 from typing import Any
 
+from raftstorage.ops.browser.btrees import Item, Position, Size, Tree
+from raftstorage.ops.browser.render import RenderedValue, format_label
+from raftstorage.ops.browser.search import parse_key
+from raftstorage.ops.browser.snapshot import MAX_SUMMARIZED_BYTES, Snapshot, plain_attributes
+from raftstorage.ops.browser.source import Revision
+from raftstorage.ops.browser.urls import Location, location_url
+from raftstorage.ops.browser.values import Element, format_value
 from raftstorage.ops.inspection.pickle_reader import Reference
-
-from .btrees import Item, Position, Size, Tree
-from .render import RenderedValue, format_label
-from .search import parse_key
-from .snapshot import MAX_SUMMARIZED_BYTES, Snapshot, plain_attributes
-from .source import Revision
-from .urls import Location, location_url
-from .values import Element, format_value
 
 PAGE_SIZE = 50
 #: The text filter searches only this many characters of a value that is not a string.

@@ -12,10 +12,17 @@ from datetime import UTC, date, datetime
 from datetime import time as clock
 from typing import Any
 
+from raftstorage.ops.browser.values import (
+    Element,
+    class_name,
+    find_path,
+    format_value,
+    get_elements,
+    is_set,
+    to_python,
+)
 from raftstorage.ops.inspection.pickle_reader import Global, Instance, Pairs, Reference
 from raftstorage.proto.tids import format_tid_time, tid_to_seconds
-
-from .values import Element, class_name, find_path, format_value, get_elements, is_set, to_python
 
 #: Display limits: characters of a string in a listing, elements of a nested value, and nesting depth.
 MAX_TEXT_CHARS, MAX_NESTED_ELEMENTS, MAX_DEPTH = 400, 8, 2

@@ -22,11 +22,10 @@ from raftstorage.client import open as open_database
 from raftstorage.client.collections import at_least, at_most, between, starts_with
 from raftstorage.client.collections.declared import TEXTS
 from raftstorage.client.zodb import POSException
+from raftstorage.ops.browser.source import Source
+from raftstorage.ops.browser.values import parse_decimal, to_python
 from raftstorage.ops.inspection.allowed_classes import COLLECTION_CLASSES
 from raftstorage.proto.tids import parse_oid
-
-from .source import Source
-from .values import parse_decimal, to_python
 
 #: Matches the repr, in a query explanation, of an object whose class could not be imported.
 _BROKEN_OBJECT_PATTERN = re.compile(r"<persistent broken (\S+) instance b['\"].*?['\"]>")

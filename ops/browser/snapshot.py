@@ -10,10 +10,7 @@ from typing import Any
 
 from raftstorage.client.objects.change_feed import ReachabilityGraph
 from raftstorage.client.objects.records.index_state import INDEX_MODULE
-from raftstorage.ops.inspection.pickle_reader import Reference
-from raftstorage.proto.util.text import format_count
-
-from .btrees import (
+from raftstorage.ops.browser.btrees import (
     DATA_WRAPPER_CLASSES,
     Size,
     Tree,
@@ -22,10 +19,19 @@ from .btrees import (
     is_collection,
     is_tree,
 )
-from .render import ValueRenderer
-from .source import Revision, Source
-from .urls import Location, location_url, object_location
-from .values import find_path, format_value, get_attribute, get_attributes, is_enum_member, to_python
+from raftstorage.ops.browser.render import ValueRenderer
+from raftstorage.ops.browser.source import Revision, Source
+from raftstorage.ops.browser.urls import Location, location_url, object_location
+from raftstorage.ops.browser.values import (
+    find_path,
+    format_value,
+    get_attribute,
+    get_attributes,
+    is_enum_member,
+    to_python,
+)
+from raftstorage.ops.inspection.pickle_reader import Reference
+from raftstorage.proto.util.text import format_count
 
 #: Attributes of these types are included in an object's one-line summary.
 _SUMMARY_TYPES = (str, int, float, bool, date, Decimal, Reference)

@@ -14,19 +14,14 @@ from typing import Any
 from flask import abort, redirect, render_template, request, send_file, url_for
 from raftstorage.client.cluster.calls.times import resolve_point
 from raftstorage.client.objects.change_feed import ReachabilityGraph
-from raftstorage.ops.inspection.log import decode_extension
-from raftstorage.ops.inspection.log import decode_text as decoded
-from raftstorage.ops.inspection.pickle_reader import Reference
-from raftstorage.proto.tids import MAX_TID, Z64, parse_oid, parse_tid, previous_tid
-
-from .btrees import MAX_COUNTED_LEAVES, Size, children_of, extract_contents, is_collection
-from .diff import NOTHING, Change, diff_records, diff_text
-from .listing import Listing, build_table, paginate_elements, paginate_tree
-from .render import RenderedValue, ValueRenderer, format_timestamp
-from .search import CollectionSearcher, SearchRequest
-from .snapshot import Snapshot, references_in
-from .source import NotFound, ReferenceIndex, Revision, Source
-from .urls import (
+from raftstorage.ops.browser.btrees import MAX_COUNTED_LEAVES, Size, children_of, extract_contents, is_collection
+from raftstorage.ops.browser.diff import NOTHING, Change, diff_records, diff_text
+from raftstorage.ops.browser.listing import Listing, build_table, paginate_elements, paginate_tree
+from raftstorage.ops.browser.render import RenderedValue, ValueRenderer, format_timestamp
+from raftstorage.ops.browser.search import CollectionSearcher, SearchRequest
+from raftstorage.ops.browser.snapshot import Snapshot, references_in
+from raftstorage.ops.browser.source import NotFound, ReferenceIndex, Revision, Source
+from raftstorage.ops.browser.urls import (
     PAGE_SIZE,
     Location,
     location_url,
@@ -35,7 +30,19 @@ from .urls import (
     requested_location,
     requested_offset,
 )
-from .values import ComparisonTooLarge, Element, class_name, format_value, get_attribute, get_elements, to_python
+from raftstorage.ops.browser.values import (
+    ComparisonTooLarge,
+    Element,
+    class_name,
+    format_value,
+    get_attribute,
+    get_elements,
+    to_python,
+)
+from raftstorage.ops.inspection.log import decode_extension
+from raftstorage.ops.inspection.log import decode_text as decoded
+from raftstorage.ops.inspection.pickle_reader import Reference
+from raftstorage.proto.tids import MAX_TID, Z64, parse_oid, parse_tid, previous_tid
 
 _TABS = (("object", "object"), ("history", "history"), ("references", "referred to by"))
 

@@ -7,13 +7,12 @@ from typing import Any
 
 from raftstorage.client import ClientStorage
 from raftstorage.client.storage.history.snapshot_reader import SnapshotReader
+from raftstorage.ops.inspection.log import decode_extension, decode_text, one_line, printable, revisions_of
+from raftstorage.ops.inspection.pickle_reader import summarize
 from raftstorage.ops.output.errors import CommandError
 from raftstorage.proto.tids import AFTER_ALL_TIDS, format_tid_time, next_tid, parse_oid, parse_tid
 from raftstorage.proto.util.text import format_count
 from ZODB.POSException import POSKeyError
-
-from .log import decode_extension, decode_text, one_line, printable, revisions_of
-from .pickle_reader import summarize
 
 
 def describe(storage: ClientStorage, name: str, *, at: bytes | None = None, revisions: int = 20) -> dict[str, Any]:

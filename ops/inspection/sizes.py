@@ -16,13 +16,12 @@ from typing import Any, NamedTuple
 from raftstorage.client import ClientStorage
 from raftstorage.client.storage.history.snapshot_reader import MAX_LOAD_MANY_OIDS, SnapshotReader
 from raftstorage.client.storage.history.transaction_reader import TransactionReader
+from raftstorage.ops.inspection.log import printable
 from raftstorage.ops.output.errors import CommandError
 from raftstorage.ops.output.progress import track_bytes
 from raftstorage.proto.records import record_class
 from raftstorage.proto.tids import Z64
 from raftstorage.proto.util.text import format_count, format_size
-
-from .log import printable
 
 MAX_LISTED_OBJECTS = 20
 #: The text output lists at most this many classes; `--json` has all of them.

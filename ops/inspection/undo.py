@@ -14,6 +14,9 @@ from raftstorage.client.objects.history.undo import UndoError
 from raftstorage.client.objects.opening import DEFAULT_CACHE_OBJECTS
 from raftstorage.client.objects.records.classes import ClassResolver
 from raftstorage.client.objects.records.graph import load_record_before
+from raftstorage.ops.inspection.allowed_classes import COLLECTION_CLASSES
+from raftstorage.ops.inspection.log import printable
+from raftstorage.ops.inspection.pickle_reader import summarize
 from raftstorage.ops.output.errors import CommandError
 from raftstorage.proto.databases import DEFAULT_DATABASE
 from raftstorage.proto.records import may_have_attribute
@@ -21,10 +24,6 @@ from raftstorage.proto.tids import AFTER_ALL_TIDS, Z64
 from raftstorage.proto.util.text import format_count
 from ZODB.Connection import TransactionMetaData
 from ZODB.POSException import ConflictError
-
-from .allowed_classes import COLLECTION_CLASSES
-from .log import printable
-from .pickle_reader import summarize
 
 #: The text output lists at most this many objects.
 MAX_LISTED_OBJECTS = 20

@@ -12,9 +12,8 @@ from AccessControl.PermissionRole import rolesForPermissionOn
 from Acquisition import aq_chain, aq_parent
 from DateTime import DateTime
 from Products.DCWorkflow.utils import modifyRolesForGroup, modifyRolesForPermission
+from raftstorage.ops.plone.content import get_path
 from zope.component import hooks
-
-from .content import get_path
 
 
 def is_public(item: Any, permission: str = "View") -> bool:

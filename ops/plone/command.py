@@ -21,18 +21,17 @@ import transaction
 import ZODB
 from raftstorage.client import BackupStorage
 from raftstorage.client.cluster.calls.times import resolve_point
+from raftstorage.ops.plone.content import find_site, get_path
+from raftstorage.ops.plone.errors import CopyError, ParentDeleted, Refusal, Unreadable
+from raftstorage.ops.plone.history import History, get_item
+from raftstorage.ops.plone.leftovers import LeftoverFilter
+from raftstorage.ops.plone.recovery import Recovery
+from raftstorage.ops.plone.selection import Selection
 from raftstorage.proto.tids import TIME_FORMAT_HELP, next_tid, parse_point_in_time, to_utc
 from ZODB.POSException import ConflictError, StorageError
 from ZODB.TimeStamp import TimeStamp
 from zope.component.hooks import setSite
 from zope.globalrequest import setRequest
-
-from .content import find_site, get_path
-from .errors import CopyError, ParentDeleted, Refusal, Unreadable
-from .history import History, get_item
-from .leftovers import LeftoverFilter
-from .recovery import Recovery
-from .selection import Selection
 
 #: This script uses private attributes, which any other minor version of Plone may have changed.
 TESTED_PLONE_VERSIONS = ("6.1", "6.2")

@@ -6,9 +6,8 @@ from typing import Any
 from Acquisition import aq_base, aq_chain
 from plone.base.interfaces import IPloneSiteRoot
 from plone.dexterity.interfaces import IDexterityContent
+from raftstorage.ops.plone.errors import Refusal
 from zope.component.interfaces import ISite
-
-from .errors import Refusal
 
 #: The annotation that has an item's comments.
 CONVERSATION_KEY = "plone.app.discussion:conversation"

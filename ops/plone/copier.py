@@ -8,11 +8,10 @@ from typing import Any
 
 from Acquisition import aq_base
 from persistent import Persistent
+from raftstorage.ops.plone.errors import CopyError, detect_copy_error
+from raftstorage.ops.plone.reader import GraphReader, Record
 from ZODB.blob import Blob
 from ZODB.POSException import POSKeyError
-
-from .errors import CopyError, detect_copy_error
-from .reader import GraphReader, Record
 
 
 class Copier:

@@ -8,13 +8,12 @@ from typing import Any, TypeVar
 import transaction
 from Acquisition import aq_base
 from plone.base.interfaces import IPloneSiteRoot
+from raftstorage.ops.plone.content import get_path, is_content, traverse
+from raftstorage.ops.plone.errors import Unreadable, detect_unreadable
 from raftstorage.proto.tids import Z64, next_tid
 from ZODB.broken import Broken
 from ZODB.POSException import ReadConflictError
 from zope.intid.interfaces import IIntIds
-
-from .content import get_path, is_content, traverse
-from .errors import Unreadable, detect_unreadable
 
 T = TypeVar("T")
 

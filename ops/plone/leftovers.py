@@ -11,12 +11,18 @@ from typing import Any
 
 from Acquisition import aq_base, aq_parent
 from Products.CMFEditions.ZVCStorageTool import ZVCAwareWrapper
+from raftstorage.ops.plone.content import (
+    CONVERSATION_KEY,
+    get_path,
+    is_content,
+    list_registries,
+    list_tools,
+    traverse,
+)
+from raftstorage.ops.plone.errors import Unreadable, detect_unreadable
+from raftstorage.ops.plone.reader import GraphReader
 from zc.relation.interfaces import ICatalog
 from zope.intid.interfaces import IIntIds
-
-from .content import CONVERSATION_KEY, get_path, is_content, list_registries, list_tools, traverse
-from .errors import Unreadable, detect_unreadable
-from .reader import GraphReader
 
 #: Without one of these attributes, an item would be corrupt, or its state would contradict its permissions.
 ESSENTIAL_ATTRIBUTES = {

@@ -14,11 +14,10 @@ from Acquisition import aq_base
 from OFS.interfaces import IApplication
 from persistent import Persistent
 from Products.CMFEditions.ZVCStorageTool import ZVCAwareWrapper
+from raftstorage.ops.plone.content import is_content
+from raftstorage.ops.plone.errors import Unreadable, detect_copy_error, detect_unreadable
 from ZODB.blob import Blob
 from ZODB.broken import Broken
-
-from .content import is_content
-from .errors import Unreadable, detect_copy_error, detect_unreadable
 
 
 @dataclass

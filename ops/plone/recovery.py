@@ -12,14 +12,8 @@ from plone.base.interfaces import IPloneSiteRoot
 from plone.contentrules.engine.interfaces import IRuleStorage
 from Products.CMFCore.indexing import getQueue, processQueue
 from Products.CMFUid.interfaces import IUniqueIdGenerator
-from zc.relation.interfaces import ICatalog
-from zExceptions import BadRequest
-from zope.component import getUtility
-from zope.intid.interfaces import IIntIds
-from zope.keyreference.interfaces import IKeyReference
-
-from .access import apply_changed_workflow, describe_local_roles, describe_public, is_public
-from .content import (
+from raftstorage.ops.plone.access import apply_changed_workflow, describe_local_roles, describe_public, is_public
+from raftstorage.ops.plone.content import (
     find_live,
     get_annotation,
     get_path,
@@ -31,8 +25,13 @@ from .content import (
     walk,
     walk_objects,
 )
-from .copier import Copier
-from .errors import ParentDeleted, Refusal
+from raftstorage.ops.plone.copier import Copier
+from raftstorage.ops.plone.errors import ParentDeleted, Refusal
+from zc.relation.interfaces import ICatalog
+from zExceptions import BadRequest
+from zope.component import getUtility
+from zope.intid.interfaces import IIntIds
+from zope.keyreference.interfaces import IKeyReference
 
 #: The attribute whose value all translations of an item share, with plone.app.multilingual.
 TRANSLATION_GROUP = "_plone.tg"

@@ -9,11 +9,10 @@ import shlex
 from typing import Any
 
 from Acquisition import aq_parent
+from raftstorage.ops.plone.content import find_live, get_path
+from raftstorage.ops.plone.errors import Refusal
+from raftstorage.ops.plone.history import History, Revision, locate_item
 from raftstorage.proto.tids import format_tid_time
-
-from .content import find_live, get_path
-from .errors import Refusal
-from .history import History, Revision, locate_item
 
 
 class Selection:

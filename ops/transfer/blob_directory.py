@@ -11,12 +11,11 @@ from typing import BinaryIO
 
 from raftstorage.client.blobs.layout import BUSHY, LAWN, detect_layout
 from raftstorage.ops.output.errors import CommandError
+from raftstorage.ops.transfer.passwords import mask_location
 from raftstorage.proto.util.files import make_directory_durably, open_durably, sync_directory, sync_name
 from raftstorage.proto.util.presence import exists
 from ZODB.blob import BLOB_SUFFIX, LAYOUT_MARKER, FilesystemHelper
 from ZODB.POSException import POSKeyError
-
-from .passwords import mask_location
 
 #: Identifies the storage for which an export is about to write or delete blobs, until it has committed a blob.
 #: Further lines have the names of the blob files that the directory already had.

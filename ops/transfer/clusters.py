@@ -23,15 +23,14 @@ from raftstorage.client.storage.history.transaction_reader import TransactionRea
 from raftstorage.ops.connect.ancestry import may_have_collected, read_position
 from raftstorage.ops.connect.clusters import open_or_connect
 from raftstorage.ops.output.errors import CommandError
+from raftstorage.ops.transfer.datafs_reader import Progress, ignore_progress
+from raftstorage.ops.transfer.endpoints import Endpoint
+from raftstorage.ops.transfer.kinds import identify_storage
+from raftstorage.ops.transfer.targets import Target
 from raftstorage.proto import BLOB_CHUNK_BYTES, FILLING_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.epochs import NO_POSITION, Position
 from raftstorage.proto.tids import Z64
-
-from .datafs_reader import Progress, ignore_progress
-from .endpoints import Endpoint
-from .kinds import identify_storage
-from .targets import Target
 
 #: Use a minimal object cache, because every record is read only once.
 CACHE_BYTES = 1 << 20

@@ -15,10 +15,9 @@ from typing import Any
 from raftstorage.client.storage.commit.gaps import PACKED_STATUSES
 from raftstorage.ops.inspection.pickle_reader import summarize
 from raftstorage.ops.oid_map import OidMap
-
-from .datafs_reader import Progress, ignore_progress
-from .endpoints import Endpoint
-from .transactions import METADATA_FIELDS, last_records, transaction_metadata
+from raftstorage.ops.transfer.datafs_reader import Progress, ignore_progress
+from raftstorage.ops.transfer.endpoints import Endpoint
+from raftstorage.ops.transfer.transactions import METADATA_FIELDS, last_records, transaction_metadata
 
 _BLOCK_BYTES = 1 << 20
 

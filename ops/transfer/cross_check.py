@@ -15,15 +15,14 @@ from raftstorage.client.storage.blob_staging import may_have_blob
 from raftstorage.ops.oid_map import OidMap
 from raftstorage.ops.output.errors import CommandError
 from raftstorage.ops.output.progress import track_bytes
+from raftstorage.ops.transfer.compare import references
+from raftstorage.ops.transfer.endpoints import Endpoint
+from raftstorage.ops.transfer.passwords import mask_error
+from raftstorage.ops.transfer.zeo import PLAIN_PATH_ADVICE
 from raftstorage.proto.tids import MAX_TID, Z64
 from raftstorage.proto.util.text import format_count
 from ZODB.POSException import POSKeyError, ReadConflictError
 from ZODB.utils import p64, u64
-
-from .compare import references
-from .endpoints import Endpoint
-from .passwords import mask_error
-from .zeo import PLAIN_PATH_ADVICE
 
 #: An object's oid, and the tid and the data of its current revision.
 CurrentObject = tuple[bytes, bytes, bytes]

@@ -13,12 +13,11 @@ from itertools import islice
 from typing import Any
 
 from raftstorage.ops.output.errors import CommandError
+from raftstorage.ops.transfer.endpoints import Endpoint
+from raftstorage.ops.transfer.kinds import StorageKind
+from raftstorage.ops.transfer.zeo import MIN_UNDO_PAGE_ENTRIES, PLAIN_PATH_ADVICE, read_undo_log
 from raftstorage.proto.tids import next_tid
 from ZODB.POSException import UndoError
-
-from .endpoints import Endpoint
-from .kinds import StorageKind
-from .zeo import MIN_UNDO_PAGE_ENTRIES, PLAIN_PATH_ADVICE, read_undo_log
 
 
 def read_to_end(endpoint: Endpoint, transactions: Iterator[Any], start: bytes, stop: bytes) -> Iterator[Any]:

@@ -7,18 +7,17 @@ from pathlib import Path
 
 from raftstorage.ops.connect.ancestry import find_in_cluster
 from raftstorage.ops.output.errors import CommandError
+from raftstorage.ops.transfer import copy
+from raftstorage.ops.transfer.copy import CopyResult
+from raftstorage.ops.transfer.endpoints import Endpoint
+from raftstorage.ops.transfer.resume import ResumeCheck
+from raftstorage.ops.transfer.resume_rules import Proof, decide_resume
+from raftstorage.ops.transfer.targets import Target
 from raftstorage.proto.epochs import Ancestry, Position, Presence, compare_epochs
 from raftstorage.proto.epochs import compare as compare_positions
 from raftstorage.proto.tids import Z64, next_tid, previous_tid
 from raftstorage.proto.util.presence import exists, is_directory
 from raftstorage.proto.util.text import quote_argument
-
-from . import copy
-from .copy import CopyResult
-from .endpoints import Endpoint
-from .resume import ResumeCheck
-from .resume_rules import Proof, decide_resume
-from .targets import Target
 
 
 def export_database(

@@ -16,14 +16,7 @@ from typing import Any
 from raftstorage.ops.output.errors import CommandError
 from raftstorage.ops.output.progress import track_bytes
 from raftstorage.ops.output.terminal import echo
-from raftstorage.proto.util.files import open_durably, sync_name
-from raftstorage.proto.util.presence import exists, is_directory, is_file
-from zc.lockfile import LockError, LockFile
-from ZODB.FileStorage import FileStorage, packed_version
-from ZODB.FileStorage.format import TRANS_HDR_LEN, CorruptedError
-from ZODB.POSException import StorageError
-
-from .blob_directory import (
+from raftstorage.ops.transfer.blob_directory import (
     SourceBlobDirectory,
     list_blob_names,
     prepare_blob_directory,
@@ -32,7 +25,13 @@ from .blob_directory import (
     require_unused,
     write_claim,
 )
-from .datafs_reader import Corruption, DataFile, NotADataFile
+from raftstorage.ops.transfer.datafs_reader import Corruption, DataFile, NotADataFile
+from raftstorage.proto.util.files import open_durably, sync_name
+from raftstorage.proto.util.presence import exists, is_directory, is_file
+from zc.lockfile import LockError, LockFile
+from ZODB.FileStorage import FileStorage, packed_version
+from ZODB.FileStorage.format import TRANS_HDR_LEN, CorruptedError
+from ZODB.POSException import StorageError
 
 #: An earlier export has this suffix while it is being erased. Its records say which blobs are left to delete.
 ERASED_SUFFIX = ".export.erased"

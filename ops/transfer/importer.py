@@ -9,19 +9,18 @@ from raftstorage.ops.backups.backup_set import is_backup_set
 from raftstorage.ops.backups.restore import skip_issued_oids
 from raftstorage.ops.output.errors import CommandError
 from raftstorage.ops.output.progress import track_bytes
+from raftstorage.ops.transfer import copy
+from raftstorage.ops.transfer.clusters import ClusterEndpoint
+from raftstorage.ops.transfer.copy import CopyResult
+from raftstorage.ops.transfer.cross_check import cross_check
+from raftstorage.ops.transfer.endpoints import Endpoint
+from raftstorage.ops.transfer.kinds import Family, StorageKind
+from raftstorage.ops.transfer.receipt import Receipt
+from raftstorage.ops.transfer.resume import ResumeCheck
+from raftstorage.ops.transfer.resume_rules import Comparison, Proof, decide_resume
+from raftstorage.ops.transfer.zeo_records import check_new_records
 from raftstorage.proto.epochs import NO_POSITION, Ancestry, Position, compare_epochs
 from raftstorage.proto.tids import Z64, next_tid
-
-from . import copy
-from .clusters import ClusterEndpoint
-from .copy import CopyResult
-from .cross_check import cross_check
-from .endpoints import Endpoint
-from .kinds import Family, StorageKind
-from .receipt import Receipt
-from .resume import ResumeCheck
-from .resume_rules import Comparison, Proof, decide_resume
-from .zeo_records import check_new_records
 
 
 def import_database(

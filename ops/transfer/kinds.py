@@ -9,16 +9,15 @@ from enum import Enum, auto
 from typing import Any
 
 from raftstorage.client import ClientStorage
+from raftstorage.ops.transfer.filestorage import SourceFileStorage
+from raftstorage.ops.transfer.pgjsonb import iterate_pgjsonb
+from raftstorage.ops.transfer.zeo import fail_on_undecodable_replies, iterate_zeo
 from raftstorage.proto.tids import Z64
 from ZODB.DemoStorage import DemoStorage
 from ZODB.FileStorage import FileStorage
 from ZODB.interfaces import IStorageCurrentRecordIteration
 from ZODB.POSException import POSKeyError
 from ZODB.utils import load_current
-
-from .filestorage import SourceFileStorage
-from .pgjsonb import iterate_pgjsonb
-from .zeo import fail_on_undecodable_replies, iterate_zeo
 
 
 class Family(Enum):

@@ -9,10 +9,9 @@ import logging
 from collections.abc import Iterator
 from typing import Any
 
+from raftstorage.ops.transfer.transactions import TransactionProxy
 from raftstorage.proto.records import record_class
 from ZODB.POSException import POSKeyError
-
-from .transactions import TransactionProxy
 
 
 def iterate_pgjsonb(storage: Any, start: bytes, stop: bytes | None) -> Iterator[Any]:

@@ -12,11 +12,10 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from google.protobuf.message import DecodeError
+from raftstorage.ops.transfer.datafs_reader import Corruption, DataFile
+from raftstorage.ops.transfer.findings import Findings
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.epochs import Position
-
-from .datafs_reader import Corruption, DataFile
-from .findings import Findings
 
 
 class Receipt(NamedTuple):

@@ -16,15 +16,21 @@ from typing import Any
 from raftstorage.client.storage.blob_staging import is_blob_record, may_have_blob
 from raftstorage.ops.output.errors import CommandError
 from raftstorage.ops.output.progress import track_bytes
+from raftstorage.ops.transfer.compare import Counts, DatabasesDiffer, Side, compare
+from raftstorage.ops.transfer.copy import CopyResult
+from raftstorage.ops.transfer.endpoints import Endpoint
+from raftstorage.ops.transfer.findings import Findings, RevisionId
+from raftstorage.ops.transfer.receipt import ReceiptFile
+from raftstorage.ops.transfer.resume_rules import (
+    Comparison,
+    Decision,
+    LastTransaction,
+    Proof,
+    Refusal,
+    ResumeFacts,
+)
+from raftstorage.ops.transfer.transactions import is_packed, last_records, may_be_truncated, truncate_metadata
 from raftstorage.proto.tids import MAX_TID, Z64, next_tid
-
-from .compare import Counts, DatabasesDiffer, Side, compare
-from .copy import CopyResult
-from .endpoints import Endpoint
-from .findings import Findings, RevisionId
-from .receipt import ReceiptFile
-from .resume_rules import Comparison, Decision, LastTransaction, Proof, Refusal, ResumeFacts
-from .transactions import is_packed, last_records, may_be_truncated, truncate_metadata
 
 #: The number of most recent common transactions that are compared before an incremental copy.
 OVERLAP_TRANSACTIONS = 50

@@ -14,22 +14,21 @@ from typing import Any
 
 from raftstorage.client.blobs.layout import BUSHY, LAWN
 from raftstorage.ops.output.errors import CommandError
+from raftstorage.ops.transfer.blob_directory import (
+    COPY_PREFIX,
+    release_claim,
+    require_unused,
+    write_claim,
+)
+from raftstorage.ops.transfer.endpoints import Endpoint
+from raftstorage.ops.transfer.kinds import Family, StorageKind
+from raftstorage.ops.transfer.transactions import last_records
 from raftstorage.proto.tids import Z64
 from raftstorage.proto.util.files import SyncBatch, sync, sync_file, sync_name
 from raftstorage.proto.util.presence import exists, is_file
 from ZODB.blob import LAYOUT_MARKER
 from ZODB.interfaces import IBlobStorageRestoreable, IStorageRestoreable
 from ZODB.POSException import UndoError
-
-from .blob_directory import (
-    COPY_PREFIX,
-    release_claim,
-    require_unused,
-    write_claim,
-)
-from .endpoints import Endpoint
-from .kinds import Family, StorageKind
-from .transactions import last_records
 
 
 class Target(Endpoint):

@@ -9,10 +9,9 @@ from functools import cached_property
 from typing import Any
 
 from raftstorage.ops.output.errors import CommandError
+from raftstorage.ops.transfer.transactions import TransactionProxy
 from raftstorage.proto.tids import MAX_TID
 from ZODB.TimeStamp import TimeStamp
-
-from .transactions import TransactionProxy
 
 PLAIN_PATH_ADVICE = (
     "If its Data.fs is corrupt, import that file by its plain path, which skips and reports the damage"

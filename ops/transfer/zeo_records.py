@@ -13,14 +13,18 @@ from itertools import takewhile
 from typing import Any
 
 from raftstorage.client.storage.commit.header import as_bytes, extension_bytes
+from raftstorage.ops.transfer.cross_check import (
+    describe_unchecked,
+    explain_load_errors,
+    omission_error,
+    read_index,
+)
+from raftstorage.ops.transfer.endpoints import Endpoint
+from raftstorage.ops.transfer.zeo import iterate_zeo, read_undo_log
 from raftstorage.proto.records import is_wrapped
 from raftstorage.proto.tids import next_tid
 from ZODB.FileStorage.format import DATA_HDR_LEN, TRANS_HDR_LEN
 from ZODB.POSException import POSKeyError
-
-from .cross_check import describe_unchecked, explain_load_errors, omission_error, read_index
-from .endpoints import Endpoint
-from .zeo import iterate_zeo, read_undo_log
 
 _BACK_POINTER_BYTES = 8
 

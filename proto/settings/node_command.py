@@ -9,10 +9,9 @@ from typing import Annotated, Any
 
 import typer
 import typer.main
+from raftstorage.proto.settings.node_flags import FLAGS, Flag, Group, NodeFlags, list_flags
+from raftstorage.proto.settings.node_settings import SettingsError, parse_number
 from typer.core import TyperCommand
-
-from .node_flags import FLAGS, Flag, Group, NodeFlags, list_flags
-from .node_settings import SettingsError, parse_number
 
 _HELP = """Run one RaftStorage node until SIGTERM or SIGINT.
 

@@ -10,13 +10,12 @@ import tomllib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 
+from raftstorage.proto.settings.node_flags import FLAGS, Flag, Group
 from raftstorage.proto.sites import BACKUP_PREFIX, backup_location
 from raftstorage.proto.stores.locations import parse_location
 from raftstorage.proto.util.encoding import EncodingError, decode_text
 from raftstorage.proto.util.paths import expand_path
 from raftstorage.proto.util.text import parse_boolean, parse_duration, parse_size
-
-from .node_flags import FLAGS, Flag, Group
 
 VARIABLE_PREFIX = "RAFTSTORAGE_NODE_"
 CONFIG_FLAG, CHECK_FLAG = "--config", "--check"

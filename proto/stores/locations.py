@@ -7,9 +7,9 @@ from contextlib import suppress
 from pathlib import Path
 from urllib.parse import unquote
 
-from .bucket import BucketStore
-from .directory import DirectoryStore
-from .interface import Store, StoreError
+from raftstorage.proto.stores.bucket import BucketStore
+from raftstorage.proto.stores.directory import DirectoryStore
+from raftstorage.proto.stores.interface import Store, StoreError
 
 #: Also matches mistakes such as S3://bucket and user@host:/path, which must not become local directories.
 _URL = re.compile(r"[^/]{2,}:/|(s3|gs|az):")

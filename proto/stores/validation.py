@@ -10,7 +10,7 @@ import os
 import re
 from urllib.parse import urlsplit
 
-from .settings import PROVIDER_PREFIXES, SYNONYMS, merge_variables, read_overrides
+from raftstorage.proto.stores.settings import PROVIDER_PREFIXES, SYNONYMS, merge_variables, read_overrides
 
 #: The variables whose values are sent in HTTP headers, apart from the region.
 _HEADER_VARIABLES = (

@@ -25,17 +25,30 @@ import grpc
 import grpc.aio
 from raftstorage.proto import admin_pb2, admin_pb2_grpc
 from raftstorage.proto.addresses import UNIX_PREFIX
+from raftstorage.proto.transport import dialing
+from raftstorage.proto.transport.calls import configure_socket
+from raftstorage.proto.transport.channels import (
+    Limits,
+    dial_route,
+    explain_failed_handshake,
+    find_candidates,
+    open_connection,
+    open_relay,
+)
+from raftstorage.proto.transport.client_calls import Channel, ClosedEarly, choose_error, is_tls_rejection
+from raftstorage.proto.transport.dialing import (
+    CALL_OVERLAPS,
+    CONNECT_TIMEOUT_SECONDS,
+    Attempt,
+    NoConnection,
+    SocketAddress,
+    dial_first,
+)
+from raftstorage.proto.transport.errors import ConnectFailed, NotSent, WrongHostName, WrongNode, rpc_error
+from raftstorage.proto.transport.grpcio_channels import GrpcioChannel, is_grpcio_used, open_grpcio_channel
+from raftstorage.proto.transport.relay import Route
+from raftstorage.proto.transport.tls import Access, TlsError
 from raftstorage.proto.util.futures import cancel_tasks
-
-from . import dialing
-from .calls import configure_socket
-from .channels import Limits, dial_route, explain_failed_handshake, find_candidates, open_connection, open_relay
-from .client_calls import Channel, ClosedEarly, choose_error, is_tls_rejection
-from .dialing import CALL_OVERLAPS, CONNECT_TIMEOUT_SECONDS, Attempt, NoConnection, SocketAddress, dial_first
-from .errors import ConnectFailed, NotSent, WrongHostName, WrongNode, rpc_error
-from .grpcio_channels import GrpcioChannel, is_grpcio_used, open_grpcio_channel
-from .relay import Route
-from .tls import Access, TlsError
 
 #: The end of the error for a member's address at which another node responds.
 WRONG_NODE = "leads to another node from here"

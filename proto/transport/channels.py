@@ -27,12 +27,9 @@ import grpc
 import grpc.aio
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.addresses import UNIX_PREFIX, partition_address
-from raftstorage.proto.util.text import sanitize_text
-from raftstorage.proto.util.threads import get_unpatched, shared_future, start_thread
-
-from . import dialing
-from .calls import EOF, Connection
-from .client_calls import (
+from raftstorage.proto.transport import dialing
+from raftstorage.proto.transport.calls import EOF, Connection
+from raftstorage.proto.transport.client_calls import (
     Channel,
     ClientCall,
     ClosedEarly,
@@ -41,7 +38,7 @@ from .client_calls import (
     connect,
     start_connection,
 )
-from .dialing import (
+from raftstorage.proto.transport.dialing import (
     CALL_OVERLAPS,
     CONNECT_TIMEOUT_SECONDS,
     DOUBLING_OVERLAPS,
@@ -51,10 +48,10 @@ from .dialing import (
     dial_first,
     ip_hint,
 )
-from .errors import ConnectFailed, NotSent, RelayRefused, WrongHostName
-from .relay import RELAY_METHOD, RELAY_REFUSAL, Route, splice
-from .sockets import close_after_fork
-from .tls import (
+from raftstorage.proto.transport.errors import ConnectFailed, NotSent, RelayRefused, WrongHostName
+from raftstorage.proto.transport.relay import RELAY_METHOD, RELAY_REFUSAL, Route, splice
+from raftstorage.proto.transport.sockets import close_after_fork
+from raftstorage.proto.transport.tls import (
     TLS_VARIABLE,
     VALIDITY_ERRORS,
     Access,
@@ -64,6 +61,8 @@ from .tls import (
     diagnose_own_certificate,
     name_to_verify,
 )
+from raftstorage.proto.util.text import sanitize_text
+from raftstorage.proto.util.threads import get_unpatched, shared_future, start_thread
 
 T = TypeVar("T")
 

@@ -15,14 +15,20 @@ from typing import Any, NamedTuple
 
 import grpc
 import grpc.aio
+from raftstorage.proto.transport import dialing
+from raftstorage.proto.transport.calls import EOF, Call, CallStatus, Connection, Message, status_from_headers
+from raftstorage.proto.transport.dialing import (
+    CONNECT_TIMEOUT_SECONDS,
+    DOUBLING_OVERLAPS,
+    Attempt,
+    NoConnection,
+    SocketAddress,
+    dial_first,
+)
+from raftstorage.proto.transport.errors import ConnectFailed, NotSent, rpc_error
+from raftstorage.proto.transport.http2 import STREAM_ENDED, STREAM_RESET, Http2Connection
+from raftstorage.proto.transport.sockets import close_after_fork
 from raftstorage.proto.util.overrides import override
-
-from . import dialing
-from .calls import EOF, Call, CallStatus, Connection, Message, status_from_headers
-from .dialing import CONNECT_TIMEOUT_SECONDS, DOUBLING_OVERLAPS, Attempt, NoConnection, SocketAddress, dial_first
-from .errors import ConnectFailed, NotSent, rpc_error
-from .http2 import STREAM_ENDED, STREAM_RESET, Http2Connection
-from .sockets import close_after_fork
 
 #: A factory for the SSL context, and the host name that the node's certificate must have. The factory is called
 #: for each connection, so that renewed certificates are used.

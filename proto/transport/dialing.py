@@ -28,7 +28,7 @@ from collections.abc import Awaitable, Callable, Hashable, Sequence
 from contextlib import AsyncExitStack, ExitStack
 from typing import Generic, TypeVar
 
-from .sockets import socket_for
+from raftstorage.proto.transport.sockets import socket_for
 
 T = TypeVar("T")
 #: A way to a node: an IP address, a host name or a route through a relay.

@@ -14,8 +14,7 @@ from typing import NamedTuple
 
 import grpc.aio
 from raftstorage.proto import storage_pb2 as pb
-
-from .calls import EOF, Call
+from raftstorage.proto.transport.calls import EOF, Call
 
 RELAY_METHOD = "/raftstorage.v1.Storage/Relay"
 #: How the details start if a relay cannot reach the member, in all releases.

@@ -15,7 +15,7 @@ from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import TypeVar, TypeVarTuple, Unpack
 
-from .threads import get_unpatched, is_gevent_patched, native_lock
+from raftstorage.proto.util.threads import get_unpatched, is_gevent_patched, native_lock
 
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")

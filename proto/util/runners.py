@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, TypeVar
 
-from .event_loop import call_outside_loop
+from raftstorage.proto.util.event_loop import call_outside_loop
 
 T = TypeVar("T")
 

@@ -1,10 +1,10 @@
-from . import _trees
-from ._trees import difference as difference
-from ._trees import intersection as intersection
-from ._trees import multiunion as multiunion
-from ._trees import union as union
-from ._trees import weightedIntersection as weightedIntersection
-from ._trees import weightedUnion as weightedUnion
+from BTrees import _trees
+from BTrees._trees import difference as difference
+from BTrees._trees import intersection as intersection
+from BTrees._trees import multiunion as multiunion
+from BTrees._trees import union as union
+from BTrees._trees import weightedIntersection as weightedIntersection
+from BTrees._trees import weightedUnion as weightedUnion
 
 class IIBTree(_trees.Tree[int, int]): ...
 class IIBucket(_trees.Items[int, int]): ...

@@ -1,10 +1,10 @@
-from . import _trees
-from ._trees import difference as difference
-from ._trees import intersection as intersection
-from ._trees import multiunion as multiunion
-from ._trees import union as union
-from ._trees import weightedIntersection as weightedIntersection
-from ._trees import weightedUnion as weightedUnion
+from BTrees import _trees
+from BTrees._trees import difference as difference
+from BTrees._trees import intersection as intersection
+from BTrees._trees import multiunion as multiunion
+from BTrees._trees import union as union
+from BTrees._trees import weightedIntersection as weightedIntersection
+from BTrees._trees import weightedUnion as weightedUnion
 
 class IUBTree(_trees.Tree[int, int]): ...
 class IUBucket(_trees.Items[int, int]): ...

@@ -1,11 +1,11 @@
 from typing import TypeVar
 
-from . import _trees
-from ._trees import difference as difference
-from ._trees import intersection as intersection
-from ._trees import union as union
-from ._trees import weightedIntersection as weightedIntersection
-from ._trees import weightedUnion as weightedUnion
+from BTrees import _trees
+from BTrees._trees import difference as difference
+from BTrees._trees import intersection as intersection
+from BTrees._trees import union as union
+from BTrees._trees import weightedIntersection as weightedIntersection
+from BTrees._trees import weightedUnion as weightedUnion
 
 K = TypeVar("K")
 

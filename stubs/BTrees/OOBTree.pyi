@@ -1,9 +1,9 @@
 from typing import TypeVar
 
-from . import _trees
-from ._trees import difference as difference
-from ._trees import intersection as intersection
-from ._trees import union as union
+from BTrees import _trees
+from BTrees._trees import difference as difference
+from BTrees._trees import intersection as intersection
+from BTrees._trees import union as union
 
 K = TypeVar("K")
 V = TypeVar("V")

@@ -1,10 +1,10 @@
 from typing import TypeVar
 
-from . import _trees
-from ._trees import difference as difference
-from ._trees import intersection as intersection
-from ._trees import multiunion as multiunion
-from ._trees import union as union
+from BTrees import _trees
+from BTrees._trees import difference as difference
+from BTrees._trees import intersection as intersection
+from BTrees._trees import multiunion as multiunion
+from BTrees._trees import union as union
 
 V = TypeVar("V")
 

@@ -1,1 +1,1 @@
-from .timestamp import TimeStamp as TimeStamp
+from persistent.timestamp import TimeStamp as TimeStamp

@@ -2,7 +2,7 @@
 
 from typing import Any
 
-from .interfaces import IPersistent as IPersistent
+from persistent.interfaces import IPersistent as IPersistent
 
 GHOST: int
 UPTODATE: int

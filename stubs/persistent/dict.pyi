@@ -1,3 +1,3 @@
-from .mapping import PersistentMapping as PersistentDict
+from persistent.mapping import PersistentMapping as PersistentDict
 
 __all__ = ["PersistentDict"]

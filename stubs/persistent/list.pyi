@@ -1,7 +1,7 @@
 from collections import UserList
 from typing import TypeVar
 
-from . import Persistent
+from persistent import Persistent
 
 T = TypeVar("T")
 

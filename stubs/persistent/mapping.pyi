@@ -1,7 +1,7 @@
 from collections import UserDict
 from typing import TypeVar
 
-from . import Persistent
+from persistent import Persistent
 
 K = TypeVar("K")
 V = TypeVar("V")

@@ -1,7 +1,7 @@
 from collections.abc import Iterator, Mapping
 from typing import Any, Generic, TypeVar
 
-from . import Persistent
+from persistent import Persistent
 
 K = TypeVar("K", bound=Persistent)
 T = TypeVar("T", bound=Persistent)

@@ -39,7 +39,7 @@ from ZODB.tests.hexstorage import HexStorage
 if TYPE_CHECKING:
     from raftstorage.ops.local import LocalCluster
 
-    from .conftest import Clusters
+    from tests.conformance.conftest import Clusters
 
 #: The number of checks in each mixin in ZODB 6.4. Running fewer would be a silent loss of coverage.
 CHECKS = {

@@ -4,13 +4,12 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from raftstorage.client.cluster.cluster import Cluster
 from raftstorage.client.errors import ClusterError
 from raftstorage.client.routing.retry import Call
 from raftstorage.proto import FILLING_LEVEL, HISTORY_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.epochs import Position
-
-from ..cluster import Cluster
 
 
 class FillState(NamedTuple):

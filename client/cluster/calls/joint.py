@@ -8,15 +8,14 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
+from raftstorage.client.cluster.cluster import Cluster
+from raftstorage.client.cluster.loop import Waiter
+from raftstorage.client.cluster.streams.runner import FlowRunner
 from raftstorage.client.errors import ClientDisconnected, ClusterError, CommitOutcomeUnknown, RequestRefused
 from raftstorage.client.routing.joint import JointOutcome
 from raftstorage.client.routing.payload import Body, LargeBody
 from raftstorage.client.routing.retry import Call, error_after_send
 from raftstorage.proto import storage_pb2 as pb
-
-from ..cluster import Cluster
-from ..loop import Waiter
-from ..streams.runner import FlowRunner
 
 
 class Participant(NamedTuple):

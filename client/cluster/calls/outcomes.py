@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
+from raftstorage.client.cluster.cluster import Cluster
 from raftstorage.client.errors import ClusterError, CommitOutcomeUnknown
 from raftstorage.client.routing.payload import get_message
 from raftstorage.client.routing.retry import Call
 from raftstorage.proto import storage_pb2 as pb
-
-from ..cluster import Cluster
 
 
 def require_remembered(cluster: Cluster, unknown: CommitOutcomeUnknown) -> None:

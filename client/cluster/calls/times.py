@@ -6,6 +6,7 @@ import logging
 import time
 from typing import Any, NamedTuple
 
+from raftstorage.client.cluster.cluster import Cluster
 from raftstorage.client.routing.retry import Call
 from raftstorage.proto import CONFIRMED_TIME_LEVEL, HISTORY_LEVEL, PERIODS_LEVEL
 from raftstorage.proto import storage_pb2 as pb
@@ -30,8 +31,6 @@ from raftstorage.proto.tids import (
     tid_to_seconds,
     timestamp_tid,
 )
-
-from ..cluster import Cluster
 
 log = logging.getLogger(__name__)
 

@@ -7,11 +7,10 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from pathlib import Path
 
+from raftstorage.client.cluster.embedded.transport import LocalReplicas, Revision, Serials
+from raftstorage.client.cluster.loop import Waiter, run_in_loop
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.util.event_loop import InlineEventLoop
-
-from ..loop import Waiter, run_in_loop
-from .transport import LocalReplicas, Revision, Serials
 
 
 class LocalNode:

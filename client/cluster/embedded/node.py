@@ -15,6 +15,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Any, Protocol
 
+from raftstorage.client.cluster.embedded.transport import Service
+from raftstorage.client.cluster.loop import await_in_loop
 from raftstorage.client.errors import DirectoryInUse, EmbeddedError
 from raftstorage.client.routing.retry import Call
 from raftstorage.proto import storage_pb2 as pb
@@ -25,9 +27,6 @@ from raftstorage.proto.util.extras import MissingExtra, missing_extra_message
 from raftstorage.proto.util.futures import wait_shielded
 from raftstorage.proto.util.paths import expand_path
 from raftstorage.proto.util.text import quote_argument
-
-from ..loop import await_in_loop
-from .transport import Service
 
 log = logging.getLogger(__name__)
 

@@ -13,19 +13,18 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Protocol
 
+from raftstorage.client.cluster.loop import Result, Waiter
+from raftstorage.client.cluster.streams.dialer import Dialer
+from raftstorage.client.cluster.streams.paths import Dial, OpenSession, Stream
+from raftstorage.client.cluster.streams.replicas import CHECK_INTERVAL_SECONDS, Replicas
+from raftstorage.client.cluster.streams.runner import FlowRunner
+from raftstorage.client.cluster.streams.session import EOF, Connection, ConnectionOwner
 from raftstorage.client.errors import ClusterError, DirectoryInUse, EmbeddedError
 from raftstorage.client.routing.balancer import Replica
 from raftstorage.client.routing.retry import Flow, Step
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.transport.relay import Route
 from raftstorage.proto.util.overrides import override
-
-from ..loop import Result, Waiter
-from ..streams.dialer import Dialer
-from ..streams.paths import Dial, OpenSession, Stream
-from ..streams.replicas import CHECK_INTERVAL_SECONDS, Replicas
-from ..streams.runner import FlowRunner
-from ..streams.session import EOF, Connection, ConnectionOwner
 
 Receive = Callable[[pb.Event], None]
 Serials = Mapping[bytes, bytes]

@@ -15,12 +15,11 @@ import asyncio
 import math
 from collections.abc import Mapping
 
+from raftstorage.client.cluster.loop import Result
+from raftstorage.client.cluster.streams.session import Connection
 from raftstorage.client.routing.balancer import ReplicaTable
 from raftstorage.client.routing.retry import Call
 from raftstorage.proto import storage_pb2 as pb
-
-from ..loop import Result
-from .session import Connection
 
 #: How long a transaction waits for the node. Later transactions do not wait until the node has responded.
 CATCH_UP_TIMEOUT_SECONDS = 0.25

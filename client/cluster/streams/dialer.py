@@ -13,6 +13,7 @@ from typing import Any, Protocol
 
 import grpc
 import grpc.aio
+from raftstorage.client.cluster.streams.paths import Dial, OpenSession, Path, PathSearch, Stream
 from raftstorage.client.errors import AccessDenied, ClusterError, NoSuchDatabase, ProtocolMismatch, WrongCluster
 from raftstorage.client.routing.balancer import Replica
 from raftstorage.client.routing.handshake import FormerMember
@@ -22,8 +23,6 @@ from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.transport.channels import ACCESS_DENIED_CODES, SESSION_METHOD, open_stream
 from raftstorage.proto.transport.relay import Route
 from raftstorage.proto.transport.tls import Access
-
-from .paths import Dial, OpenSession, Path, PathSearch, Stream
 
 log = logging.getLogger(__name__)
 

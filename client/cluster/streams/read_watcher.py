@@ -6,13 +6,12 @@ import asyncio
 import logging
 from collections.abc import Callable, Collection, Mapping
 
+from raftstorage.client.cluster.streams.runner import FlowRunner
+from raftstorage.client.cluster.streams.session import Connection
 from raftstorage.client.routing.balancer import Replica, ReplicaTable
 from raftstorage.client.routing.lateness import TICK_SECONDS, LatenessMonitor
 from raftstorage.client.routing.retry import Send, Signal
 from raftstorage.proto import storage_pb2 as pb
-
-from .runner import FlowRunner
-from .session import Connection
 
 log = logging.getLogger(__name__)
 

@@ -5,13 +5,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Mapping
 
+from raftstorage.client.cluster.loop import Result
+from raftstorage.client.cluster.streams.multipart import CancelRequest
+from raftstorage.client.cluster.streams.session import Connection
 from raftstorage.client.routing.reads import WATCHED_CALLS
 from raftstorage.client.routing.retry import Flow, FlowInput, Response, Send, Signal, Step, StreamLost
 from raftstorage.proto import storage_pb2 as pb
-
-from ..loop import Result
-from .multipart import CancelRequest
-from .session import Connection
 
 #: Requests that are cancelled, if still unsent, when the flow finishes or moves on to another replica.
 _CANCELLABLE = frozenset({"vote", "commit", "finish"})

@@ -9,15 +9,14 @@ import logging
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
+from raftstorage.client.cluster.snapshots.invalidations import InvalidationQueue
+from raftstorage.client.cluster.streams.session import Connection
+from raftstorage.client.cluster.streams.site_watcher import OtherSite, SiteWatcher
 from raftstorage.client.routing.balancer import ReplicaTable
 from raftstorage.client.routing.history import ClientHistory
 from raftstorage.client.routing.sites import Site, is_successor, is_unrelated, preserves_history
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tids import Z64
-
-from ..snapshots.invalidations import InvalidationQueue
-from .session import Connection
-from .site_watcher import OtherSite, SiteWatcher
 
 log = logging.getLogger(__name__)
 

@@ -10,6 +10,8 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
+from raftstorage.client.cluster.streams.paths import Dial
+from raftstorage.client.cluster.streams.session import Connection
 from raftstorage.client.routing.balancer import Replica
 from raftstorage.client.routing.handshake import FormerMember
 from raftstorage.client.routing.retry import Random
@@ -18,9 +20,6 @@ from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.addresses import FallbackName, parse_address
 from raftstorage.proto.databases import MAX_NAME_CHARS
 from raftstorage.proto.tids import Z64
-
-from .paths import Dial
-from .session import Connection
 
 #: Limit on the number of connections, which is needed because connections to removed members are never dropped.
 MAX_NODES = 16

@@ -12,8 +12,7 @@ from BTrees.Length import Length
 from persistent import Persistent
 from persistent.list import PersistentList
 from persistent.mapping import PersistentMapping
-
-from ...storage.guards import is_btree_node
+from raftstorage.client.storage.guards import is_btree_node
 
 
 def copy_with_contents(container: Any, contents: Any) -> Any:

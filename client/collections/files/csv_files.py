@@ -9,18 +9,22 @@ from datetime import date, datetime
 from decimal import Decimal
 from typing import Any
 
+from raftstorage.client.collections.collection import Collection
+from raftstorage.client.collections.errors import InvalidFile
+from raftstorage.client.collections.files.csv_rows import MAX_HEADER_ROW, find_header, split_rows
+from raftstorage.client.collections.files.dump import Dump, prepare_dump
+from raftstorage.client.collections.files.notation import (
+    Notation,
+    find_day_orders,
+    find_decimal_separators,
+    is_ambiguous_number,
+)
+from raftstorage.client.collections.files.records import Loader, References
+from raftstorage.client.collections.files.schema import UNKNOWN, attribute_types, split_optional
+from raftstorage.client.collections.files.spreadsheet import escape, unescape
+from raftstorage.client.collections.files.text import File, needs_byte_order_mark, read_text, write_text
+from raftstorage.client.collections.files.values import Formatted
 from raftstorage.proto.util.text import format_count
-
-from ..collection import Collection
-from ..errors import InvalidFile
-from .csv_rows import MAX_HEADER_ROW, find_header, split_rows
-from .dump import Dump, prepare_dump
-from .notation import Notation, find_day_orders, find_decimal_separators, is_ambiguous_number
-from .records import Loader, References
-from .schema import UNKNOWN, attribute_types, split_optional
-from .spreadsheet import escape, unescape
-from .text import File, needs_byte_order_mark, read_text, write_text
-from .values import Formatted
 
 DELIMITERS = ",;\t|"
 NUMBER_TYPES = (int, float, Decimal)

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 from functools import lru_cache
 from typing import NamedTuple
 
-from ..errors import InvalidFile
+from raftstorage.client.collections.errors import InvalidFile
 
 #: The header must be among this many rows at the start of the file.
 MAX_HEADER_ROW = 50

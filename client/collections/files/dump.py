@@ -10,13 +10,12 @@ from inspect import getattr_static
 from tempfile import SpooledTemporaryFile
 from typing import Any, NamedTuple
 
+from raftstorage.client.collections.files.records import SHORT, References
+from raftstorage.client.collections.files.schema import required_attributes
+from raftstorage.client.collections.files.text import MAX_SPOOLED_BYTES
+from raftstorage.client.collections.files.values import dumped_attributes, to_json
+from raftstorage.client.collections.unloading import Unloader
 from raftstorage.client.objects.error_context import format_object
-
-from ..unloading import Unloader
-from .records import SHORT, References
-from .schema import required_attributes
-from .text import MAX_SPOOLED_BYTES
-from .values import dumped_attributes, to_json
 
 
 class Dump(NamedTuple):

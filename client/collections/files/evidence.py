@@ -16,7 +16,7 @@ from functools import cached_property, lru_cache
 from itertools import islice
 from typing import Any, get_args, get_origin
 
-from .schema import (
+from raftstorage.client.collections.files.schema import (
     UNKNOWN,
     annotated_types,
     attribute_types,

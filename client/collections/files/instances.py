@@ -13,14 +13,13 @@ from typing import Any, NoReturn
 from persistent import Persistent
 from persistent.list import PersistentList
 from persistent.mapping import PersistentMapping
+from raftstorage.client.collections.attributes import is_slot
+from raftstorage.client.collections.declared import SCALAR_TYPES
+from raftstorage.client.collections.files.containers import copy_with_contents
+from raftstorage.client.collections.files.evidence import Evidence
+from raftstorage.client.collections.files.schema import constructor_parameters, is_annotated, required_attributes
 from raftstorage.client.objects.records.field_defaults import default_factories, has_attribute, is_withheld
 from raftstorage.client.objects.records.index_state import entries_of
-
-from ..attributes import is_slot
-from ..declared import SCALAR_TYPES
-from .containers import copy_with_contents
-from .evidence import Evidence
-from .schema import constructor_parameters, is_annotated, required_attributes
 
 _MISSING = object()
 

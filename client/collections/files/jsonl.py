@@ -7,14 +7,14 @@ import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
-from ..collection import Collection
-from ..errors import InvalidFile
-from .dump import prepare_dump
-from .notation import JSON_NOTATION
-from .records import Loader, References
-from .schema import UNKNOWN
-from .text import File, read_text, write_text
-from .values import Parser, parse_json
+from raftstorage.client.collections.collection import Collection
+from raftstorage.client.collections.errors import InvalidFile
+from raftstorage.client.collections.files.dump import prepare_dump
+from raftstorage.client.collections.files.notation import JSON_NOTATION
+from raftstorage.client.collections.files.records import Loader, References
+from raftstorage.client.collections.files.schema import UNKNOWN
+from raftstorage.client.collections.files.text import File, read_text, write_text
+from raftstorage.client.collections.files.values import Parser, parse_json
 
 #: UTF-8 cannot encode lone surrogates, and some readers split lines at the other characters.
 _ESCAPED = re.compile("[\x85\u2028\u2029\ud800-\udfff]")

@@ -9,7 +9,7 @@ from functools import lru_cache
 from types import MemberDescriptorType, NoneType, SimpleNamespace, UnionType
 from typing import Annotated, Any, ClassVar, Union, get_args, get_origin, get_type_hints
 
-from ..introspection import read_annotations, read_signature
+from raftstorage.client.collections.introspection import read_annotations, read_signature
 
 #: The type of an attribute that has no annotation, or an annotation that cannot be evaluated.
 UNKNOWN: Any = object()

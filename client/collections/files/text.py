@@ -11,9 +11,8 @@ from pathlib import Path
 from tempfile import SpooledTemporaryFile
 from typing import IO, Any
 
+from raftstorage.client.collections.errors import InvalidFile
 from raftstorage.proto.util.encoding import EncodingError, decode_text
-
-from ..errors import InvalidFile
 
 #: A path, or an open file in text or binary mode.
 File = str | os.PathLike[str] | IO[str] | IO[bytes]

@@ -21,20 +21,9 @@ from uuid import UUID
 from persistent import Persistent
 from persistent.list import PersistentList
 from persistent.mapping import PersistentMapping
-from raftstorage.client.objects.records.field_defaults import (
-    default_factories,
-    embedded_fields,
-    has_attribute,
-    make_withheld_defaults,
-    with_missing_fields,
-)
-from raftstorage.client.objects.records.index_state import INDEX_STATE_ATTRIBUTES, entries_of, state_of
-from raftstorage.proto.util.text import format_count
-
-from ...zodb import POSException
-from ..collection import Collection
-from .instances import create_instance
-from .notation import (
+from raftstorage.client.collections.collection import Collection
+from raftstorage.client.collections.files.instances import create_instance
+from raftstorage.client.collections.files.notation import (
     JSON_NOTATION,
     MAX_VALUE_CHARACTERS,
     Notation,
@@ -45,7 +34,17 @@ from .notation import (
     parse_number,
     parse_time,
 )
-from .schema import UNKNOWN, attribute_types, slot_names, split_optional
+from raftstorage.client.collections.files.schema import UNKNOWN, attribute_types, slot_names, split_optional
+from raftstorage.client.objects.records.field_defaults import (
+    default_factories,
+    embedded_fields,
+    has_attribute,
+    make_withheld_defaults,
+    with_missing_fields,
+)
+from raftstorage.client.objects.records.index_state import INDEX_STATE_ATTRIBUTES, entries_of, state_of
+from raftstorage.client.zodb import POSException
+from raftstorage.proto.util.text import format_count
 
 #: Converts a JSON value or the text of a cell. Raises ValueError with a reason that starts with "it".
 Parser = Callable[[Any], Any]

@@ -10,10 +10,9 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from typing import Any
 
+from raftstorage.client.collections.index_set import IndexSet
+from raftstorage.client.collections.sort_keys import sort_key
 from raftstorage.client.objects.records.index_state import state_of
-
-from ..index_set import IndexSet
-from ..sort_keys import sort_key
 
 
 @contextmanager

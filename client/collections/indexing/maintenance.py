@@ -6,16 +6,15 @@ import random
 from collections.abc import Collection as Sized
 from typing import Any
 
+from raftstorage.client.collections.attributes import require_stored_attributes
+from raftstorage.client.collections.index_set import IndexSet
+from raftstorage.client.collections.index_trees import Entries, Uniques, as_keys, remove_key, tree_keys, unique_key
+from raftstorage.client.collections.indexing.references import require_unreferenced
+from raftstorage.client.collections.indexing.unique import check_unique, claimed_keys
+from raftstorage.client.collections.text.tokenizer import word_weights
 from raftstorage.client.objects.indexes.update import IndexDelta
 from raftstorage.client.objects.records.index_state import IndexEntries, entries_of, set_entries
 from raftstorage.proto.tids import Z64
-
-from ..attributes import require_stored_attributes
-from ..index_set import IndexSet
-from ..index_trees import Entries, Uniques, as_keys, remove_key, tree_keys, unique_key
-from ..text.tokenizer import word_weights
-from .references import require_unreferenced
-from .unique import check_unique, claimed_keys
 
 
 def update_indexes(index_set: IndexSet, changes: Sized[IndexDelta], *, checks_references: bool) -> None:

@@ -7,6 +7,11 @@ from typing import Any
 
 from persistent import Persistent
 from persistent.list import PersistentList
+from raftstorage.client.collections.declared import EACH, SCALAR_TYPES, TEXTS, AnyIndex, is_multivalued
+from raftstorage.client.collections.errors import StillReferred
+from raftstorage.client.collections.index_set import IndexedCollection, IndexSet
+from raftstorage.client.collections.index_trees import Uniques, as_keys, leaf_of
+from raftstorage.client.collections.sort_keys import OBJECT, references_in
 from raftstorage.client.objects.error_context import format_object
 from raftstorage.client.objects.indexes.audit import PastMemberships
 from raftstorage.client.objects.records.index_state import (
@@ -18,12 +23,6 @@ from raftstorage.client.objects.records.index_state import (
     set_index_state,
 )
 from raftstorage.client.zodb import POSException
-
-from ..declared import EACH, SCALAR_TYPES, TEXTS, AnyIndex, is_multivalued
-from ..errors import StillReferred
-from ..index_set import IndexedCollection, IndexSet
-from ..index_trees import Uniques, as_keys, leaf_of
-from ..sort_keys import OBJECT, references_in
 
 
 def track_references(

@@ -8,22 +8,29 @@ from itertools import chain, islice, repeat
 from typing import Any
 from uuid import uuid4
 
+from raftstorage.client.collections.attributes import describe_unstored
+from raftstorage.client.collections.declared import is_same_entry
+from raftstorage.client.collections.errors import NotUnique
+from raftstorage.client.collections.index_set import IndexSet
+from raftstorage.client.collections.index_trees import (
+    Entries,
+    Uniques,
+    as_keys,
+    leaf_of,
+    remove_key,
+    tree_keys,
+    unique_key,
+)
+from raftstorage.client.collections.indexing.automatic_keys import number_member
+from raftstorage.client.collections.sort_keys import display_value
+from raftstorage.client.collections.text.tokenizer import word_weights
+from raftstorage.client.collections.unloading import Unloader
 from raftstorage.client.objects.connection import Connection
 from raftstorage.client.objects.error_context import format_object
 from raftstorage.client.objects.indexes.audit import find_changed_members
 from raftstorage.client.objects.records.index_state import IndexEntries, entries_of, state_of
 from raftstorage.client.zodb import POSException
 from raftstorage.proto.util.text import format_count
-
-from ..attributes import describe_unstored
-from ..declared import is_same_entry
-from ..errors import NotUnique
-from ..index_set import IndexSet
-from ..index_trees import Entries, Uniques, as_keys, leaf_of, remove_key, tree_keys, unique_key
-from ..sort_keys import display_value
-from ..text.tokenizer import word_weights
-from ..unloading import Unloader
-from .automatic_keys import number_member
 
 #: Number of members or index entries processed in one transaction.
 BATCH_SIZE = 1000

@@ -5,12 +5,11 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
+from raftstorage.client.collections.declared import SCALAR_TYPES
+from raftstorage.client.collections.errors import NotUnique
+from raftstorage.client.collections.index_set import IndexSet
+from raftstorage.client.collections.sort_keys import NONE, has_none, references_in
 from raftstorage.client.objects.records.index_state import IndexEntries
-
-from ..declared import SCALAR_TYPES
-from ..errors import NotUnique
-from ..index_set import IndexSet
-from ..sort_keys import NONE, has_none, references_in
 
 
 def check_unique(index_set: IndexSet, changed: Sequence[tuple[int | None, IndexEntries | None]]) -> None:

@@ -12,8 +12,8 @@ from numbers import Integral
 from operator import itemgetter
 from typing import Any
 
-from ..sort_keys import DURATION, NUMBER, Key
-from .columns import Entry, split_by_key, without_none
+from raftstorage.client.collections.query.columns import Entry, split_by_key, without_none
+from raftstorage.client.collections.sort_keys import DURATION, NUMBER, Key
 
 #: A sum of Decimals that needs more digits than this raises `decimal.Inexact` instead of being rounded.
 MAX_SUM_DIGITS = 10_000

@@ -10,10 +10,10 @@ from itertools import islice, product
 from operator import itemgetter
 from typing import Any, TypeVar
 
-from ..sort_keys import NONE, Key
-from ..type_check import declared_type
-from .accumulators import Extreme, KeysInsufficient, Tally, Total
-from .columns import Column, Entry, Selection, split_by_key
+from raftstorage.client.collections.query.accumulators import Extreme, KeysInsufficient, Tally, Total
+from raftstorage.client.collections.query.columns import Column, Entry, Selection, split_by_key
+from raftstorage.client.collections.sort_keys import NONE, Key
+from raftstorage.client.collections.type_check import declared_type
 
 Result = TypeVar("Result", bound=Tally | Extreme | Total)
 

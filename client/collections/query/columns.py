@@ -14,16 +14,27 @@ from collections.abc import Callable, Iterator, Sequence
 from itertools import chain
 from typing import Any
 
+from raftstorage.client.collections.declared import is_container
+from raftstorage.client.collections.query.composite import (
+    IndexPath,
+    find_paths,
+    intersect,
+    is_cheaper_to_load,
+    use_composites,
+)
+from raftstorage.client.collections.query.conditions import ALL_KEYS, intersect_ranges
+from raftstorage.client.collections.query.fields import Field, load_columns
+from raftstorage.client.collections.query.planner import (
+    MAX_BATCH_OBJECTS,
+    IdBatches,
+    PlanNode,
+    QueryContext,
+    split_batches,
+)
+from raftstorage.client.collections.scan import Range
+from raftstorage.client.collections.sort_keys import NAN, NONE, OBJECT
+from raftstorage.client.collections.unloading import Unloader
 from raftstorage.proto.util.text import format_count
-
-from ..declared import is_container
-from ..scan import Range
-from ..sort_keys import NAN, NONE, OBJECT
-from ..unloading import Unloader
-from .composite import IndexPath, find_paths, intersect, is_cheaper_to_load, use_composites
-from .conditions import ALL_KEYS, intersect_ranges
-from .fields import Field, load_columns
-from .planner import MAX_BATCH_OBJECTS, IdBatches, PlanNode, QueryContext, split_batches
 
 #: Member ids are looked up in an array, unless they are so sparse that it would exceed this size.
 MAX_ARRAY_BYTES_PER_MEMBER = 256

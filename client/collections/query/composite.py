@@ -11,12 +11,10 @@ from collections.abc import Iterator, Sequence
 from functools import reduce
 from typing import Any, NamedTuple
 
-from ..declared import AnyIndex
-from ..index_trees import Uniques
-from ..scan import Range, estimate_total, scan_range
-from ..sort_keys import COMPOSITE, Key
-from .conditions import ALL_KEYS, contains_key, intersect_ranges
-from .planner import (
+from raftstorage.client.collections.declared import AnyIndex
+from raftstorage.client.collections.index_trees import Uniques
+from raftstorage.client.collections.query.conditions import ALL_KEYS, contains_key, intersect_ranges
+from raftstorage.client.collections.query.planner import (
     OBJECT_LOAD_COST,
     FullScan,
     IndexScan,
@@ -26,6 +24,8 @@ from .planner import (
     PlanNode,
     QueryContext,
 )
+from raftstorage.client.collections.scan import Range, estimate_total, scan_range
+from raftstorage.client.collections.sort_keys import COMPOSITE, Key
 
 #: Maximum number of key ranges that `one_of` conditions on several attributes are multiplied into.
 MAX_COMBINED_RANGES = 10_000

@@ -16,11 +16,9 @@ from types import FunctionType
 from typing import Any
 
 from persistent import Persistent
-from raftstorage.client.objects.records.kinds import is_collection
-
-from ..declared import nocase
-from ..scan import Range
-from ..sort_keys import (
+from raftstorage.client.collections.declared import nocase
+from raftstorage.client.collections.scan import Range
+from raftstorage.client.collections.sort_keys import (
     DATETIME,
     ENUM,
     MAX_KEY,
@@ -35,7 +33,8 @@ from ..sort_keys import (
     references_in,
     search_key,
 )
-from ..text.collation import base_letters
+from raftstorage.client.collections.text.collation import base_letters
+from raftstorage.client.objects.records.kinds import is_collection
 
 ALL_KEYS = Range((0,), MAX_KEY)
 #: Maximum number of values shown in the repr of a condition.

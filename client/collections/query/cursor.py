@@ -15,12 +15,11 @@ from typing import Any
 from persistent import Persistent
 from persistent.list import PersistentList
 from persistent.mapping import PersistentMapping
+from raftstorage.client.collections.declared import SCALAR_TYPES, is_multivalued
+from raftstorage.client.collections.query.planner import MAX_BATCH_OBJECTS, QueryContext
 from raftstorage.client.objects.records.field_defaults import add_missing_defaults
 from raftstorage.client.objects.records.index_state import entries_of, state_of
 from raftstorage.client.zodb import POSException
-
-from ..declared import SCALAR_TYPES, is_multivalued
-from .planner import MAX_BATCH_OBJECTS, QueryContext
 
 #: Number of members loaded by the first round trip. It is small because the caller may not need more.
 FIRST_BATCH_MEMBERS = 20

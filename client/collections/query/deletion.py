@@ -15,13 +15,12 @@ from itertools import islice
 from tempfile import TemporaryFile
 from typing import IO, Any
 
+from raftstorage.client.collections.index_set import IndexSet
+from raftstorage.client.collections.index_trees import remove_key, tree_keys
+from raftstorage.client.collections.indexing.references import require_unreferenced
+from raftstorage.client.collections.query.planner import MAX_BATCH_OBJECTS, QueryContext
+from raftstorage.client.collections.unloading import ENTRIES_PER_MEMBER, Unloader
 from raftstorage.client.objects.records.index_state import entries_of, set_entries
-
-from ..index_set import IndexSet
-from ..index_trees import remove_key, tree_keys
-from ..indexing.references import require_unreferenced
-from ..unloading import ENTRIES_PER_MEMBER, Unloader
-from .planner import MAX_BATCH_OBJECTS, QueryContext
 
 #: Number of removed members after which the changes are flushed.
 FLUSH_INTERVAL_MEMBERS = 5000

@@ -6,14 +6,13 @@ from collections.abc import Sequence
 from typing import Any
 
 from persistent import Persistent
+from raftstorage.client.collections.attributes import require_stored
+from raftstorage.client.collections.declared import EACH, SCALAR_TYPES, default_of, is_container, is_nocase
+from raftstorage.client.collections.query.planner import MAX_BATCH_OBJECTS, QueryContext
+from raftstorage.client.collections.sort_keys import NONE, Key, ignore_case, references_in, sort_key
 from raftstorage.client.objects.records.field_defaults import has_attribute, with_missing_fields
 from raftstorage.client.objects.records.index_state import entries_of, state_of
 from raftstorage.client.zodb import POSException
-
-from ..attributes import require_stored
-from ..declared import EACH, SCALAR_TYPES, default_of, is_container, is_nocase
-from ..sort_keys import NONE, Key, ignore_case, references_in, sort_key
-from .planner import MAX_BATCH_OBJECTS, QueryContext
 
 
 class Field:

@@ -12,14 +12,22 @@ from functools import partial
 from itertools import chain
 from typing import Any, NamedTuple
 
+from raftstorage.client.collections.declared import AnyIndex
+from raftstorage.client.collections.query.planner import (
+    IndexScan,
+    ObjectFilter,
+    Plan,
+    PlanNode,
+    QueryContext,
+    plan_and,
+    plan_not,
+    plan_or,
+)
+from raftstorage.client.collections.scan import KEY_LOOKUP_COST, Range, estimate_count, scan_range
+from raftstorage.client.collections.text.search_syntax import Expression, Term, parse_query
+from raftstorage.client.collections.text.tokenizer import Tokenizer
 from raftstorage.client.objects.records.field_defaults import with_missing_fields
 from raftstorage.client.objects.records.index_state import TEXT_INDEX
-
-from ..declared import AnyIndex
-from ..scan import KEY_LOOKUP_COST, Range, estimate_count, scan_range
-from ..text.search_syntax import Expression, Term, parse_query
-from ..text.tokenizer import Tokenizer
-from .planner import IndexScan, ObjectFilter, Plan, PlanNode, QueryContext, plan_and, plan_not, plan_or
 
 #: Only about this many matches are ranked. Further matches follow in the order they are found, newest first.
 MAX_RANKED_MEMBERS = 10_000

@@ -13,13 +13,17 @@ from itertools import chain, islice
 from operator import itemgetter
 from typing import Any, NamedTuple
 
-from ..index_trees import Uniques
-from ..scan import Range, scan_range
-from ..sort_keys import Key
-from .composite import IndexPath, find_paths, intersect, is_cheaper_to_load, use_composites
-from .conditions import ALL_KEYS, intersect_ranges
-from .fields import Field, load_columns
-from .planner import (
+from raftstorage.client.collections.index_trees import Uniques
+from raftstorage.client.collections.query.composite import (
+    IndexPath,
+    find_paths,
+    intersect,
+    is_cheaper_to_load,
+    use_composites,
+)
+from raftstorage.client.collections.query.conditions import ALL_KEYS, intersect_ranges
+from raftstorage.client.collections.query.fields import Field, load_columns
+from raftstorage.client.collections.query.planner import (
     ALL_IDS,
     MAX_BATCH_OBJECTS,
     OBJECT_LOAD_COST,
@@ -28,6 +32,8 @@ from .planner import (
     QueryContext,
     split_batches,
 )
+from raftstorage.client.collections.scan import Range, scan_range
+from raftstorage.client.collections.sort_keys import Key
 
 
 class SortField(NamedTuple):

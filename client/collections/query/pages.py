@@ -19,9 +19,11 @@ from decimal import Decimal
 from itertools import islice
 from typing import Any, Generic, TypeVar
 
-from ..declared import is_nocase
-from ..errors import InvalidCursor
-from ..sort_keys import (
+from raftstorage.client.collections.declared import is_nocase
+from raftstorage.client.collections.errors import InvalidCursor
+from raftstorage.client.collections.query.ordering import Order, Position, SortField
+from raftstorage.client.collections.query.planner import Plan, QueryContext
+from raftstorage.client.collections.sort_keys import (
     BYTES,
     DATETIME,
     DURATION,
@@ -36,8 +38,6 @@ from ..sort_keys import (
     TUPLE,
     Key,
 )
-from .ordering import Order, Position, SortField
-from .planner import Plan, QueryContext
 
 Member = TypeVar("Member")
 

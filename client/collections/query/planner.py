@@ -19,12 +19,8 @@ from numbers import Number
 from typing import Any, NamedTuple, TypeVar
 
 from persistent import Persistent
-from raftstorage.client.objects.records.field_defaults import with_missing_fields
-from raftstorage.client.objects.records.index_state import state_of
-from raftstorage.proto.tids import Z64
-
-from ..attributes import require_current_entries, require_stored
-from ..declared import (
+from raftstorage.client.collections.attributes import require_current_entries, require_stored
+from raftstorage.client.collections.declared import (
     EACH,
     AnyIndex,
     default_of,
@@ -34,13 +30,20 @@ from ..declared import (
     is_multivalued,
     is_nocase,
 )
-from ..index_set import IndexedCollection, IndexSet
-from ..index_trees import Uniques
-from ..introspection import read_annotations
-from ..scan import KEY_LOOKUP_COST, Range, estimate_total, find_member_ids, scan_range
-from ..sort_keys import NONE, NUMBER, OBJECT, Key, references_in, sort_key
-from ..type_check import require_same_database, require_searchable_type, without_outdated_indexes
-from .conditions import ALL_KEYS, Condition, contains_key, intersect_ranges
+from raftstorage.client.collections.index_set import IndexedCollection, IndexSet
+from raftstorage.client.collections.index_trees import Uniques
+from raftstorage.client.collections.introspection import read_annotations
+from raftstorage.client.collections.query.conditions import ALL_KEYS, Condition, contains_key, intersect_ranges
+from raftstorage.client.collections.scan import KEY_LOOKUP_COST, Range, estimate_total, find_member_ids, scan_range
+from raftstorage.client.collections.sort_keys import NONE, NUMBER, OBJECT, Key, references_in, sort_key
+from raftstorage.client.collections.type_check import (
+    require_same_database,
+    require_searchable_type,
+    without_outdated_indexes,
+)
+from raftstorage.client.objects.records.field_defaults import with_missing_fields
+from raftstorage.client.objects.records.index_state import state_of
+from raftstorage.proto.tids import Z64
 
 #: Django's lookup suffixes, as in `published__gte`. They are recognised only to give a helpful error.
 DJANGO_LOOKUPS = {

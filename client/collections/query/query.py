@@ -9,21 +9,29 @@ from itertools import chain, islice
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, overload
 
 from persistent import Persistent
-
-from ..index_set import IndexedCollection
-from ..text.search_syntax import Term
-from . import aggregates
-from .aggregates import Groups
-from .columns import ListedMembers, Selection
-from .composite import plan_with_composites, use_composites
-from .conditions import as_condition
-from .cursor import FIRST_BATCH_MEMBERS, Cursor
-from .deletion import delete_members
-from .fields import Field, load_columns
-from .fulltext import Ranking, parse
-from .ordering import Order, SortField
-from .pages import Page, read_page
-from .planner import FullScan, Plan, PlanNode, QueryContext, plan_and, plan_condition, plan_not, plan_or
+from raftstorage.client.collections.index_set import IndexedCollection
+from raftstorage.client.collections.query import aggregates
+from raftstorage.client.collections.query.aggregates import Groups
+from raftstorage.client.collections.query.columns import ListedMembers, Selection
+from raftstorage.client.collections.query.composite import plan_with_composites, use_composites
+from raftstorage.client.collections.query.conditions import as_condition
+from raftstorage.client.collections.query.cursor import FIRST_BATCH_MEMBERS, Cursor
+from raftstorage.client.collections.query.deletion import delete_members
+from raftstorage.client.collections.query.fields import Field, load_columns
+from raftstorage.client.collections.query.fulltext import Ranking, parse
+from raftstorage.client.collections.query.ordering import Order, SortField
+from raftstorage.client.collections.query.pages import Page, read_page
+from raftstorage.client.collections.query.planner import (
+    FullScan,
+    Plan,
+    PlanNode,
+    QueryContext,
+    plan_and,
+    plan_condition,
+    plan_not,
+    plan_or,
+)
+from raftstorage.client.collections.text.search_syntax import Term
 
 Member = TypeVar("Member")
 

@@ -15,7 +15,7 @@ import re
 from collections import deque
 from typing import Literal, NamedTuple
 
-from .tokenizer import words
+from raftstorage.client.collections.text.tokenizer import words
 
 #: Longer queries are truncated.
 MAX_QUERY_CHARACTERS = 1000

@@ -21,9 +21,8 @@ from uuid import UUID
 from persistent import Persistent, PickleCache
 from persistent.list import PersistentList
 from persistent.mapping import PersistentMapping
-
-from ..records.btrees import find_inline_leaf
-from ..records.kinds import is_index_node
+from raftstorage.client.objects.records.btrees import find_inline_leaf
+from raftstorage.client.objects.records.kinds import is_index_node
 
 #: A flush of up to this number of unfinished objects unloads none of them.
 MAX_KEPT_OBJECTS = 100

@@ -6,11 +6,10 @@ from collections.abc import Iterator
 from typing import Any
 
 from persistent import Persistent
+from raftstorage.client.objects.records.btrees import is_tree
 from raftstorage.client.storage.guards import is_btree_node
 from raftstorage.client.zodb.stack import is_called_by_python_btree
 from raftstorage.proto.tids import Z64
-
-from ..records.btrees import is_tree
 
 
 class ReadSet:

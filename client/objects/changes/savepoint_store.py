@@ -8,10 +8,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple
 
+from raftstorage.client.objects.changes.commit_plan import PendingRecord
+from raftstorage.client.objects.mvcc import Snapshot
 from raftstorage.client.zodb import POSException, blob
-
-from ..mvcc import Snapshot
-from .commit_plan import PendingRecord
 
 #: Savepoint records beyond this total size are moved from memory to a temporary file.
 MAX_MEMORY_BYTES = 1 << 20

@@ -12,16 +12,20 @@ from persistent import Persistent
 from raftstorage.client.backup.storage import BackupStorage, get_archive
 from raftstorage.client.cluster import Cluster
 from raftstorage.client.cluster.calls.filling import read_fill_state
-from raftstorage.client.zodb import POSException
-from raftstorage.proto.epochs import NO_POSITION, Ancestry, Position, compare_epochs, was_committed_separately
-from raftstorage.proto.records import references
-
-from ..export import require_persistent
-from ..indexes.update import IndexingConnection
-from ..interfaces import ObjectReader
-from ..mvcc import current_serial
-from ..records.graph import iter_prefetched, load_record, traverse
-from ..records.index_state import (
+from raftstorage.client.objects.export import require_persistent
+from raftstorage.client.objects.history.revert_plan import (
+    RevertPlan,
+    RevertRefused,
+    SharedPolicy,
+    describe_object,
+    describe_shared,
+    plan_revert,
+)
+from raftstorage.client.objects.indexes.update import IndexingConnection
+from raftstorage.client.objects.interfaces import ObjectReader
+from raftstorage.client.objects.mvcc import current_serial
+from raftstorage.client.objects.records.graph import iter_prefetched, load_record, traverse
+from raftstorage.client.objects.records.index_state import (
     IndexEntries,
     entries_in_record,
     entries_of,
@@ -31,8 +35,10 @@ from ..records.index_state import (
     restore_backlinks,
     set_entries,
 )
-from ..records.kinds import is_blob, is_index_record, is_tree_record
-from .revert_plan import RevertPlan, RevertRefused, SharedPolicy, describe_object, describe_shared, plan_revert
+from raftstorage.client.objects.records.kinds import is_blob, is_index_record, is_tree_record
+from raftstorage.client.zodb import POSException
+from raftstorage.proto.epochs import NO_POSITION, Ancestry, Position, compare_epochs, was_committed_separately
+from raftstorage.proto.records import references
 
 
 def revert(connection: IndexingConnection, then: Persistent, shared: SharedPolicy) -> Any:

@@ -14,13 +14,9 @@ from collections.abc import Callable, Container, Iterable
 from dataclasses import dataclass, field
 from typing import Any, Literal, get_args
 
-from raftstorage.client.zodb import POSException
-from raftstorage.proto.records import may_have_attribute
-from raftstorage.proto.tids import Z64
-
-from ..error_context import format_object
-from ..interfaces import ObjectReader
-from ..records.graph import (
+from raftstorage.client.objects.error_context import format_object
+from raftstorage.client.objects.interfaces import ObjectReader
+from raftstorage.client.objects.records.graph import (
     PARENT_ATTRIBUTES,
     Edges,
     find_ancestors,
@@ -30,7 +26,10 @@ from ..records.graph import (
     read_edges,
     traverse,
 )
-from ..records.kinds import is_blob, is_collection_record, is_index_record
+from raftstorage.client.objects.records.kinds import is_blob, is_collection_record, is_index_record
+from raftstorage.client.zodb import POSException
+from raftstorage.proto.records import may_have_attribute
+from raftstorage.proto.tids import Z64
 
 SharedPolicy = Literal["include", "skip", "refuse"]
 

@@ -10,8 +10,25 @@ from itertools import chain, islice, product, takewhile
 from typing import Any
 
 import transaction
+from raftstorage.client.objects.changes.commit_plan import CommitPlan, PendingRecord
+from raftstorage.client.objects.error_context import MEMBERS_STEP, find_route, format_object, format_route
+from raftstorage.client.objects.history.entries import undo_id
+from raftstorage.client.objects.indexes.audit import audit
+from raftstorage.client.objects.indexes.replay import INDEX_RETRY_TIMEOUT_SECONDS, StoredMember, plan_indexes
+from raftstorage.client.objects.interfaces import DatabaseContext, ObjectReader
+from raftstorage.client.objects.mvcc import Snapshot, current_serial
+from raftstorage.client.objects.records.btrees import is_tree
 from raftstorage.client.objects.records.classes import ClassResolver
-from raftstorage.client.objects.records.index_state import WANTED_BY
+from raftstorage.client.objects.records.conflict_resolution import ConflictResolver, recomputes_entries
+from raftstorage.client.objects.records.graph import decode_record, load_record, load_record_before
+from raftstorage.client.objects.records.index_state import (
+    INDEX_STATE_ATTRIBUTES,
+    INDEXED,
+    WANTED_BY,
+    attributes_in,
+    protected_memberships,
+)
+from raftstorage.client.objects.records.kinds import is_collection_record, is_index_record, is_tree_record
 from raftstorage.client.storage.blob_staging import may_have_blob
 from raftstorage.client.storage.errors import zodb_errors
 from raftstorage.client.storage.history.in_place import RESTORE_MARK, includes_restore
@@ -21,19 +38,6 @@ from raftstorage.client.zodb import POSException
 from raftstorage.proto.records import may_have_attribute
 from raftstorage.proto.tids import Z64, next_tid
 from raftstorage.proto.util.text import format_count
-
-from ..changes.commit_plan import CommitPlan, PendingRecord
-from ..error_context import MEMBERS_STEP, find_route, format_object, format_route
-from ..indexes.audit import audit
-from ..indexes.replay import INDEX_RETRY_TIMEOUT_SECONDS, StoredMember, plan_indexes
-from ..interfaces import DatabaseContext, ObjectReader
-from ..mvcc import Snapshot, current_serial
-from ..records.btrees import is_tree
-from ..records.conflict_resolution import ConflictResolver, recomputes_entries
-from ..records.graph import decode_record, load_record, load_record_before
-from ..records.index_state import INDEX_STATE_ATTRIBUTES, INDEXED, attributes_in, protected_memberships
-from ..records.kinds import is_collection_record, is_index_record, is_tree_record
-from .entries import undo_id
 
 #: The maximum number of objects that an UndoError lists as preventing the undo.
 MAX_LISTED_OBJECTS = 20

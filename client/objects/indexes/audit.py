@@ -10,15 +10,14 @@ from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Se
 from contextlib import suppress
 from typing import Any
 
+from raftstorage.client.objects.changes.commit_plan import PendingRecord
+from raftstorage.client.objects.interfaces import DatabaseContext, ObjectReader
+from raftstorage.client.objects.mvcc import Snapshot
+from raftstorage.client.objects.records.graph import iter_prefetched, load_record
+from raftstorage.client.objects.records.index_state import PART_OF, IndexEntries, load_backlinks, load_entries
+from raftstorage.client.objects.records.kinds import is_index_record
 from raftstorage.client.zodb import POSException
 from raftstorage.proto.tids import Z64
-
-from ..changes.commit_plan import PendingRecord
-from ..interfaces import DatabaseContext, ObjectReader
-from ..mvcc import Snapshot
-from ..records.graph import iter_prefetched, load_record
-from ..records.index_state import PART_OF, IndexEntries, load_backlinks, load_entries
-from ..records.kinds import is_index_record
 
 #: Takes the oids of a member and of an object that it refers to. Returns the ids of the collections that the
 #: object was in at the time from which the member is restored.

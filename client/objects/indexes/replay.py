@@ -10,12 +10,12 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
 import transaction
-from raftstorage.client.zodb import POSException
-
-from ..changes.commit_plan import CommitPlan, PendingRecord
-from ..interfaces import DatabaseContext
-from ..records.graph import load_record
-from ..records.index_state import (
+from raftstorage.client.objects.changes.commit_plan import CommitPlan, PendingRecord
+from raftstorage.client.objects.indexes.audit import PastMemberships, audit
+from raftstorage.client.objects.indexes.update import IndexDelta, IndexingConnection
+from raftstorage.client.objects.interfaces import DatabaseContext
+from raftstorage.client.objects.records.graph import load_record
+from raftstorage.client.objects.records.index_state import (
     PART_OF,
     WANTED_BY,
     IndexEntries,
@@ -26,9 +26,8 @@ from ..records.index_state import (
     restore_backlinks,
     set_entries,
 )
-from ..records.kinds import is_index_node, is_index_record
-from .audit import PastMemberships, audit
-from .update import IndexDelta, IndexingConnection
+from raftstorage.client.objects.records.kinds import is_index_node, is_index_record
+from raftstorage.client.zodb import POSException
 
 #: How long a commit retries after index conflicts. The ConflictError is then raised, and `db.run` can retry it.
 INDEX_RETRY_TIMEOUT_SECONDS = 10.0

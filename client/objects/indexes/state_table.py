@@ -9,8 +9,13 @@ from __future__ import annotations
 
 from typing import Any
 
-from ..interfaces import ObjectWriter
-from ..records.index_state import BROKEN_STATE, INDEX_STATE_ATTRIBUTES, attributes_in, pop_index_state
+from raftstorage.client.objects.interfaces import ObjectWriter
+from raftstorage.client.objects.records.index_state import (
+    BROKEN_STATE,
+    INDEX_STATE_ATTRIBUTES,
+    attributes_in,
+    pop_index_state,
+)
 
 #: The table is pruned when its size exceeds twice the number of loaded objects plus this slack.
 PRUNE_SLACK_ENTRIES = 100

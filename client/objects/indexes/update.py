@@ -12,17 +12,24 @@ from contextlib import suppress
 from functools import wraps
 from typing import Any, Protocol, TypeVar
 
+from raftstorage.client.objects.changes.change_watcher import ChangeWatcher
+from raftstorage.client.objects.changes.implicit_flush import UnfinishedObjects
+from raftstorage.client.objects.error_context import format_object
+from raftstorage.client.objects.indexes.state_table import IndexStateTable
+from raftstorage.client.objects.interfaces import ObjectWriter
+from raftstorage.client.objects.records.index_state import (
+    INDEXED,
+    PART_OF,
+    WAITING,
+    IndexEntries,
+    entries_of,
+    get_index_state,
+    set_entries,
+)
+from raftstorage.client.objects.records.kinds import is_collection, is_collection_record
+from raftstorage.client.objects.strict import StrictChecker
 from raftstorage.client.storage.guards import veto_commit
 from raftstorage.client.zodb import Broken, POSException
-
-from ..changes.change_watcher import ChangeWatcher
-from ..changes.implicit_flush import UnfinishedObjects
-from ..error_context import format_object
-from ..interfaces import ObjectWriter
-from ..records.index_state import INDEXED, PART_OF, WAITING, IndexEntries, entries_of, get_index_state, set_entries
-from ..records.kinds import is_collection, is_collection_record
-from ..strict import StrictChecker
-from .state_table import IndexStateTable
 
 #: A query flushes a transaction that has more unsaved objects, to bound its time and memory.
 MAX_UNFLUSHED_CHANGES = 1000

@@ -26,10 +26,9 @@ from typing import Any, NamedTuple, NoReturn, cast, get_origin
 from weakref import WeakValueDictionary
 
 from persistent import Persistent
+from raftstorage.client.objects.records.kinds import is_collection
 from raftstorage.client.zodb import POSException, blob
 from raftstorage.client.zodb.pickles import Pickler
-
-from .kinds import is_collection
 
 log = logging.getLogger(__name__)
 

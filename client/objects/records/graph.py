@@ -9,12 +9,11 @@ from contextlib import suppress
 from io import BytesIO
 from typing import Any, NamedTuple
 
+from raftstorage.client.objects.interfaces import ObjectReader
+from raftstorage.client.objects.mvcc import Snapshot
 from raftstorage.client.zodb import POSException
 from raftstorage.proto.records import may_have_attribute, references
 from raftstorage.proto.tids import Z64
-
-from ..interfaces import ObjectReader
-from ..mvcc import Snapshot
 
 #: The number of records to prefetch per round trip.
 PREFETCH_BATCH_SIZE = 1000

@@ -25,12 +25,11 @@ from collections.abc import Mapping
 from itertools import chain, repeat
 from typing import Any
 
+from raftstorage.client.objects.interfaces import ObjectReader
+from raftstorage.client.objects.records.graph import load_record, read_placeholder_state
 from raftstorage.client.zodb import POSException
 from raftstorage.client.zodb.pickles import PROTOCOL, PeekableBytes
 from raftstorage.proto.records import may_have_attribute
-
-from ..interfaces import ObjectReader
-from .graph import load_record, read_placeholder_state
 
 INDEXED = "__indexed__"
 PART_OF = "__part_of__"

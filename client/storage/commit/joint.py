@@ -14,10 +14,9 @@ from typing import Any, Protocol, TypeVar
 
 from raftstorage.client.cluster import Cluster
 from raftstorage.client.cluster.calls.admin import get_clock_and_site_role
+from raftstorage.client.storage.errors import InvalidRequest, zodb_errors
 from raftstorage.client.zodb import POSException
 from raftstorage.proto.databases import MAX_JOINT_PARTICIPANTS
-
-from ..errors import InvalidRequest, zodb_errors
 
 log = logging.getLogger(__name__)
 

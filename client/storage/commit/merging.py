@@ -15,14 +15,13 @@ from typing import NamedTuple, Protocol
 from raftstorage.client.cache import RecordCache
 from raftstorage.client.cluster import Call, Cluster
 from raftstorage.client.routing.payload import Record
+from raftstorage.client.storage.errors import conflict_error, zodb_errors
+from raftstorage.client.storage.history.undo import ConflictResolver
 from raftstorage.client.zodb import POSException
 from raftstorage.client.zodb.bucket_merge import merging_for_undo
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.records import RecordClass, record_class
 from raftstorage.proto.tids import Z64, next_tid
-
-from ..errors import conflict_error, zodb_errors
-from ..history.undo import ConflictResolver
 
 #: The record of the empty root that `ZODB.DB` and `open` create in a new database.
 NEW_ROOT = (

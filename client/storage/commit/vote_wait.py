@@ -10,11 +10,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Protocol
 
+from raftstorage.client.storage.commit.reservations import Reservation, describe_attempt, is_blocking_a_holder
+from raftstorage.client.storage.commit.tpc import Phase, VotedTransaction
 from raftstorage.client.zodb import stack
 from raftstorage.proto import LAST_TICKET
-
-from .reservations import Reservation, describe_attempt, is_blocking_a_holder
-from .tpc import Phase, VotedTransaction
 
 #: Data managers that hold no lock between `tpc_begin` and `tpc_finish`, by module and class name.
 LOCK_FREE_DATA_MANAGERS = frozenset(

@@ -10,10 +10,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from raftstorage.client.cluster import Call, Cluster
+from raftstorage.client.storage.errors import zodb_errors
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tids import next_tid
-
-from ..errors import zodb_errors
 
 #: The key in the extension of a marked transaction.
 RESTORE_MARK = "raftstorage_in_place_restore"

@@ -9,13 +9,16 @@ from typing import Any, NamedTuple
 from persistent.TimeStamp import TimeStamp
 from raftstorage.client.cluster import Call, Cluster
 from raftstorage.client.errors import RequestRefused
+from raftstorage.client.storage.errors import zodb_errors
+from raftstorage.client.storage.history.snapshot_reader import MAX_HISTORY_SIZE
+from raftstorage.client.storage.history.transaction_reader import (
+    CommittedTransaction,
+    TransactionReader,
+    fill_large_records,
+)
 from raftstorage.client.zodb.pickles import loads
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tids import Z64, next_tid
-
-from ..errors import zodb_errors
-from .snapshot_reader import MAX_HISTORY_SIZE
-from .transaction_reader import CommittedTransaction, TransactionReader, fill_large_records
 
 #: Maximum size of a page of current records. A node needs about 0.1 s to find 3,000 small records, and it must
 #: respond in time even on a busy machine.

@@ -8,11 +8,10 @@ from typing import NamedTuple
 from raftstorage.client.cluster import Call, Cluster
 from raftstorage.client.cluster.calls.blobs import fetch_size_and_checksum
 from raftstorage.client.errors import RequestRefused
+from raftstorage.client.storage.errors import zodb_errors
+from raftstorage.client.storage.history.transaction_reader import TransactionReader
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tids import next_tid
-
-from ..errors import zodb_errors
-from .transaction_reader import TransactionReader
 
 #: Maximum number of oids in a LoadMany request.
 MAX_LOAD_MANY_OIDS = 1000

@@ -19,12 +19,11 @@ from raftstorage.client.cluster import Call, Cluster
 from raftstorage.client.cluster.calls.blobs import crc32c
 from raftstorage.client.cluster.loop import Waiter
 from raftstorage.client.errors import ClusterError, RequestRefused
+from raftstorage.client.storage.errors import zodb_errors
 from raftstorage.client.zodb import DataRecord, POSException, TransactionRecord, interfaces
 from raftstorage.proto import PIECES_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tids import Z64, next_tid
-
-from ..errors import zodb_errors
 
 PAGE_BYTES = 4 << 20
 

@@ -14,15 +14,14 @@ from typing import Any, NamedTuple, Protocol
 from persistent.TimeStamp import TimeStamp
 from raftstorage.client.cluster import Call, Cluster
 from raftstorage.client.routing.payload import Record, SpooledRecords
+from raftstorage.client.storage.blob_staging import may_have_blob
+from raftstorage.client.storage.errors import zodb_errors
+from raftstorage.client.storage.history.snapshot_reader import ObjectRevision
 from raftstorage.client.zodb import POSException
 from raftstorage.client.zodb.bucket_merge import merging_for_undo
 from raftstorage.client.zodb.pickles import loads
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tids import next_tid
-
-from ..blob_staging import may_have_blob
-from ..errors import zodb_errors
-from .snapshot_reader import ObjectRevision
 
 #: Maximum number of transaction headers per request.
 PAGE_SIZE = 1000

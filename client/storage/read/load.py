@@ -9,15 +9,14 @@ from functools import lru_cache
 from raftstorage.client.cache import RecordCache
 from raftstorage.client.cluster import Call, Cluster
 from raftstorage.client.errors import ClusterError, RequestRefused
+from raftstorage.client.storage.errors import PackedAway, to_zodb_error, zodb_errors
+from raftstorage.client.storage.guards import check_load_snapshot, check_not_interrupting_cache, veto_zodb_commit
+from raftstorage.client.storage.history.snapshot_reader import SnapshotReader
+from raftstorage.client.storage.read.readahead import ReadAhead
+from raftstorage.client.storage.read.warm_start import WarmStart
 from raftstorage.client.zodb import POSException
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tids import AFTER_ALL_TIDS, Z64, next_tid, previous_tid
-
-from ..errors import PackedAway, to_zodb_error, zodb_errors
-from ..guards import check_load_snapshot, check_not_interrupting_cache, veto_zodb_commit
-from ..history.snapshot_reader import SnapshotReader
-from .readahead import ReadAhead
-from .warm_start import WarmStart
 
 #: A revision's data, its serial, and the serial of the next revision if there is one.
 Loaded = tuple[bytes, bytes, bytes | None]

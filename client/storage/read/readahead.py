@@ -31,12 +31,11 @@ from typing import NamedTuple
 from raftstorage.client.cache import RecordCache
 from raftstorage.client.cache.memory import OVERHEAD_BYTES, CacheStatistics
 from raftstorage.client.cluster import Call, Cluster
+from raftstorage.client.storage.read.referrers import Credit, Referrer, ReferrerTable, class_prefix
 from raftstorage.proto import MAX_SIBLINGS
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.records import OID_PATTERN
 from raftstorage.proto.tids import previous_tid
-
-from .referrers import Credit, Referrer, ReferrerTable, class_prefix
 
 #: Maximum number of objects in a batch. Nodes do not accept more.
 MAX_BATCH_OBJECTS = 1000

@@ -17,11 +17,10 @@ from raftstorage.client.cache import RecordCache
 from raftstorage.client.cache.memory import OVERHEAD_BYTES
 from raftstorage.client.cluster import Call, Cluster
 from raftstorage.client.cluster.loop import in_loop_thread
+from raftstorage.client.storage.read.readahead import ReadAhead, records_by_oid
 from raftstorage.proto import MAX_WARM_OIDS, WARM_LIST_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tids import Z64, next_tid, split_oids
-
-from .readahead import ReadAhead, records_by_oid
 
 #: The warm-up starts this long after opening, so that a short script does not pay for it.
 START_DELAY_SECONDS = 1.0

@@ -5,9 +5,8 @@ from __future__ import annotations
 from typing import Any
 
 from persistent import Persistent
+from raftstorage.client.zodb.fallback.interfaces import IBroken
 from zope.interface import implementer
-
-from .interfaces import IBroken
 
 
 class BrokenModified(TypeError):

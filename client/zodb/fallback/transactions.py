@@ -5,7 +5,7 @@ from __future__ import annotations
 import pickle
 from typing import Any
 
-from .exceptions import ConflictError
+from raftstorage.client.zodb.fallback.exceptions import ConflictError
 
 
 class TransactionMetaData:
