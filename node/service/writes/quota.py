@@ -24,7 +24,8 @@ from raftstorage.proto.auth import has_role
 from raftstorage.proto.util.text import format_size
 
 #: A refused transaction stays refused for this long, even if space becomes free. Otherwise a delayed copy of its
-#: request could commit after the client has reported the failure.
+#: request could commit after the client has reported the failure. The transactions of a copy are the exception: a
+#: repeated copy reuses their ids, and a delayed request only advances the copy.
 REFUSAL_SECONDS = 60.0
 MAX_REMEMBERED_REFUSALS = 10_000
 #: A transaction's refusal is sent after this delay, so that a retry loop costs the leader little.
@@ -75,10 +76,19 @@ class QuotaGuard:
         """Return a failure if the first `size` bytes of a tenant's large transaction do not fit.
 
         This limits what the leader spools. Other callers may be restoring, which only their last request shows.
+        For the same reason, only the last request is refused because of an earlier refusal.
         """
         if not caller.has_scoped_writes or self._coordinator.is_in_progress(transaction_id):
             return None
-        return self._check(caller, transaction_id, size, now, margins=1)
+        return None if self._fits(size, margins=1) else self._refuse(caller, transaction_id, now)
+
+    def is_refused(self, transaction_id: bytes, now: float) -> bool:
+        """Return whether the transaction was refused in the last REFUSAL_SECONDS."""
+        return now < self._refused_until.get(transaction_id, now)
+
+    def forget_refusal(self, transaction_id: bytes) -> None:
+        """Let `admit` check a transaction again, because a repeated copy has sent it."""
+        self._refused_until.pop(transaction_id, None)
 
     def admit(
         self,
@@ -161,9 +171,12 @@ class QuotaGuard:
     def _check(
         self, caller: Caller, transaction_id: bytes, size: int, now: float, *, margins: int
     ) -> pb.Failure | None:
-        if self._refused_until.get(transaction_id, now) <= now:
-            if self._fits(size, margins=margins):
-                return None
+        if not self.is_refused(transaction_id, now) and self._fits(size, margins=margins):
+            return None
+        return self._refuse(caller, transaction_id, now)
+
+    def _refuse(self, caller: Caller, transaction_id: bytes, now: float) -> pb.Failure:
+        if not self.is_refused(transaction_id, now):
             self._refused_until[transaction_id] = now + REFUSAL_SECONDS
             if len(self._refused_until) > MAX_REMEMBERED_REFUSALS:
                 del self._refused_until[next(iter(self._refused_until))]
