@@ -9,6 +9,7 @@ from typing import TypeAlias
 
 from raftstorage.node.engine.databases import Databases
 from raftstorage.node.engine.engine import TRANSACTION_ID_RETENTION, Engine
+from raftstorage.node.engine.existence import ExistenceCache
 from raftstorage.node.engine.packing.pack import Packs
 from raftstorage.node.engine.state import EngineState
 from raftstorage.node.engine.store.blob_files import SUFFIX
@@ -114,7 +115,8 @@ class SimDatabases(Databases):
     """The production state machine, with crash points and small blob chunks.
 
     It ends a write batch after each entry for whose index `is_observed` is true, and then calls `observe`.
-    `initial_level` is the feature level until the first membership entry.
+    `initial_level` is the feature level until the first membership entry. It loses the existence cache before each
+    entry for which `loses_cache` is true.
     """
 
     def __init__(
@@ -125,7 +127,9 @@ class SimDatabases(Databases):
         observe: Callable[[], None] = lambda: None,
         retention: int = TRANSACTION_ID_RETENTION,
         initial_level: int = FEATURE_LEVEL,
+        loses_cache: Callable[[], bool] = lambda: False,
     ) -> None:
+        self._loses_cache = loses_cache
         self._initial_level = initial_level
         self._point = point
         self._is_observed = is_observed
@@ -157,6 +161,8 @@ class SimDatabases(Databases):
 
     def stage(self, entry: Entry, is_new: bool = False) -> ApplyResult:
         self._point("before apply")
+        if self.shared.existence.block_count and self._loses_cache():
+            self.shared.existence = ExistenceCache()
         outcome = super().stage(entry, is_new)
         is_observed = self._is_observed(entry.index)
         if is_observed or self.batch.is_closed:

@@ -87,7 +87,9 @@ class Fragments:
         remaining = orphaned._replace(pages=orphaned.pages - 1)
         page = page_key(first_index, remaining.pages)
         changes: list[Change] = [("pages", page, None), _orphaned_change(first_index, remaining)]
-        for key in self.list_orphans():
+        keys = self.list_orphans()
+        self._state.shared.existence.mark_unknown(self._state.number, (key[:8] for key in keys))
+        for key in keys:
             sealed = self._state.store.get("records", key)
             header = None if sealed is None else read_record_header(key, sealed)
             if header is not None and header.first_fragment == first_index:
