@@ -61,6 +61,9 @@ BLOB_BYTES = 50_000
 SMALL_BLOB_BYTES, SMALL_BLOBS_PER_TRANSACTION = 15_000, 3
 WARM_UP_OBJECTS = 200
 COMMIT_PAUSE_SECONDS, SAMPLE_SECONDS = 0.25, 0.1
+#: Shell scripts whose arguments are repozo, the source directory and the target directory.
+REPOZO_BACKUP = '"$0" -B -F -z -r "$2" -f "$1/Data.fs" && cp -a "$1/blobs" "$2" && sync -f "$2"'
+REPOZO_RESTORE = '"$0" -R -r "$1" -o "$2/Data.fs" && cp -a "$1/blobs" "$2" && sync -f "$2"'
 
 Command = Sequence[str | Path]
 
@@ -182,10 +185,8 @@ def zeo_steps(source: Path, work: Path) -> Iterator[Step]:
         step = partial(Step, open_storage=partial(ZEO.client, split_address(address)))
         yield step("pack", [PROGRAMS / "zeopack", address])
         yield step("export", _convert_command(data, _file_section("destination", work), work))
-        script = '"$0" -B -F -z -r "$2" -f "$1/Data.fs" && cp -a "$1/blobs" "$2" && sync -f "$2"'
-        yield step("backup", ["sh", "-c", script, PROGRAMS / "repozo", data, backup])
-    script = '"$0" -R -r "$1" -o "$2/Data.fs" && cp -a "$1/blobs" "$2" && sync -f "$2"'
-    yield Step("restore", ["sh", "-c", script, PROGRAMS / "repozo", backup, restored])
+        yield step("backup", ["sh", "-c", REPOZO_BACKUP, PROGRAMS / "repozo", data, backup])
+    yield Step("restore", ["sh", "-c", REPOZO_RESTORE, PROGRAMS / "repozo", backup, restored])
 
 
 def relstorage_steps(source: Path, work: Path) -> Iterator[Step]:

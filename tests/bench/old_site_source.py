@@ -7,6 +7,9 @@ objects have 50,000 revisions each. The graph is root -> top -> folders -> bucke
 which is a blob. The last transaction unlinks one folder in five. A few references dangle, and a few blobs
 are lost.
 
+That resembles a packed site. With an edit interval, it also has the scattered edits of an unpacked Plone site, in
+the shares that `plone_scatter.py` has measured. Every transaction of that many documents carries their edits.
+
 Every record is a real pickle, but is written directly, because committing through ZODB is much slower.
 """
 
@@ -19,6 +22,7 @@ import time
 from array import array
 from collections.abc import Iterable, Sequence
 from dataclasses import asdict, dataclass
+from itertools import pairwise
 from pathlib import Path
 from typing import BinaryIO
 
@@ -35,6 +39,10 @@ DAMAGED_DOCUMENTS = 3
 AGE_SECONDS = 10 * 365 * 86400
 ROOT, HOT_OIDS, TOP = 0, (1, 2, 3), 4
 MISSING_OID = 1 << 40
+#: The records that replace hot objects and other objects for each new document, and the documents that are hot.
+HOT_EDITS, SCATTERED_EDITS, HOT_DOCUMENTS = 145, 125, 67
+#: The deciles of the share of all objects that are older than the object of a scattered edit.
+SCATTER_DECILES = (0, 0.260, 0.392, 0.518, 0.666, 0.826, 0.952, 0.976, 0.986, 0.994, 1)
 
 _MAPPING_CLASS, _BLOB_CLASS = b"cpersistent.mapping\nPersistentMapping\n", b"cZODB.blob\nBlob\n"
 _BLOB_RECORD = b"\x80\x03" + _BLOB_CLASS + b"q\x00.\x80\x03N."
@@ -61,11 +69,13 @@ def pickle_link(key: int, oid: int, class_name: bytes = _MAPPING_CLASS) -> bytes
 
 
 class _SiteWriter:
-    def __init__(self, file: BinaryIO, blob_dir: Path, objects: int, blobs: int) -> None:
+    def __init__(self, file: BinaryIO, blob_dir: Path, objects: int, blobs: int, edit_interval: int = 0) -> None:
         self._file = file
         self._blob_dir = blob_dir
         self._documents = objects // OBJECTS_PER_DOCUMENT
         self._blobs = blobs
+        self._edit_interval = edit_interval
+        self._older_documents: list[int] = []
         self._random = random.Random(1)
         self._noise = self._random.randbytes(_POOL_BYTES)
         self._text = self._noise.hex().encode()  # compresses to half its size
@@ -109,11 +119,23 @@ class _SiteWriter:
             links.append(pickle_link(0, MISSING_OID + document))
         blob_record = _BLOB_RECORD if has_blob else self._mapping(0)
         records = [(document, self._mapping(200, links)), (blob, blob_record), (HOT_OIDS[0], self._mapping(40))]
-        tid = self._commit([*parents, *records, *((oid, self._part()) for oid in parts)])
+        written = [*parts, *self._choose_edited_parts()]
+        tid = self._commit([*parents, *records, *((oid, self._part()) for oid in written)])
+        self._older_documents.append(document)
         if has_blob and not is_damaged:
             self._write_blob(get_blob_path(self._blob_dir, blob.to_bytes(8), tid), tid)
         for hot, part in zip(HOT_OIDS[1:], parts, strict=False):
             self._commit([(hot, self._mapping(40)), (part, self._part())])
+
+    def _choose_edited_parts(self) -> set[int]:
+        """Return the parts of older documents that the next document's transaction replaces."""
+        older, interval, rng = self._older_documents, self._edit_interval, self._random
+        if not interval or not older or len(older) % interval:
+            return set()
+        documents = rng.choices(older[:HOT_DOCUMENTS], k=interval * HOT_EDITS)
+        for low, high in rng.choices(list(pairwise(SCATTER_DECILES)), k=interval * SCATTERED_EDITS):
+            documents.append(older[int(len(older) * (low + (high - low) * rng.random()))])
+        return {document + rng.randrange(1, OBJECTS_PER_DOCUMENT - 1) for document in documents}
 
     def _unlink_folders(self, folders: list[int]) -> None:
         ends = dict(zip(folders, [*folders[1:], self._totals.objects], strict=True))
@@ -169,7 +191,7 @@ def get_blob_path(blob_dir: Path, oid: bytes, tid: bytes) -> Path:
     return blob_dir / f"0x{oid.hex('/').replace('/', '/0x')}/0x{tid.hex()}.blob"
 
 
-def prepare_site(directory: Path, objects: int, blobs: int | None = None) -> Totals:
+def prepare_site(directory: Path, objects: int, blobs: int | None = None, edit_interval: int = 0) -> Totals:
     """Generate a site of about `objects` objects, unless `directory` already has a complete site.
 
     By default every document has a blob. With fewer `blobs`, the documents that have one are spread evenly.
@@ -180,7 +202,7 @@ def prepare_site(directory: Path, objects: int, blobs: int | None = None) -> Tot
         blob_dir.mkdir(parents=True)
         (blob_dir / ".layout").write_text("bushy")
         with (directory / "Data.fs").open("wb", buffering=1 << 22) as file:
-            totals = _SiteWriter(file, blob_dir, objects, blobs).write()
+            totals = _SiteWriter(file, blob_dir, objects, blobs, edit_interval).write()
         summary.write_text(json.dumps(asdict(totals)))
     return Totals(**json.loads(summary.read_text()))
 
