@@ -200,8 +200,9 @@ class DriverView(Listeners):
 
     @property
     def was_removed(self) -> bool:
-        """Whether this node's log shows that it was removed. False for a new node that knows no members yet."""
-        return bool(self.membership.members) and self.membership.member(self.node_id) is None
+        """Whether this node's log shows that it was removed. False until the log reaches the node's admission."""
+        membership = self.membership
+        return self.node_id <= membership.highest_id and membership.member(self.node_id) is None
 
     @property
     def membership_index(self) -> int:

@@ -105,27 +105,36 @@ class Cluster:
         writer: WriterFactory = LogWriter,
         **config: Any,
     ) -> None:
+        self._directory = directory
+        self._clock = clock
+        self._writer = writer
+        self._config = config
         self.network = Network()
         self.failures = Failures()
         self.wals: dict[int, GatedWal] = {}
         self.applied: dict[int, list[Entry]] = {}
         for node in range(1, nodes + 1):
-            self.wals[node] = wal = open_wal(directory / str(node))
-            self.network.drivers[node] = driver = Driver(
-                Config(node, frozenset(range(1, nodes + 1)), **config),
-                wal,
-                MemoryEngine().databases,
-                Wire(self.network),
-                activate_snapshot=lambda base, wal=wal: wal.reset(base.index, base.term),
-                tick_seconds=TICK,
-                fatal=self.failures,
-                rng=random.Random(node),
-                writer=writer,
-                clock=clock,
-            )
-            driver._core.tick = partial(self._tick_unless_writing, driver._core.tick)
-            self.applied[node] = seen = []
-            driver.on_applied.append(lambda batch, seen=seen: seen.extend(entry for entry, _ in batch))
+            self.add_node(node, frozenset(range(1, nodes + 1)))
+
+    def add_node(self, node: int, voters: frozenset[int]) -> Driver:
+        """Create the driver of a node whose log is empty, but do not start it."""
+        self.wals[node] = wal = open_wal(self._directory / str(node))
+        self.network.drivers[node] = driver = Driver(
+            Config(node, voters, **self._config),
+            wal,
+            MemoryEngine().databases,
+            Wire(self.network),
+            activate_snapshot=lambda base, wal=wal: wal.reset(base.index, base.term),
+            tick_seconds=TICK,
+            fatal=self.failures,
+            rng=random.Random(node),
+            writer=self._writer,
+            clock=self._clock,
+        )
+        driver._core.tick = partial(self._tick_unless_writing, driver._core.tick)
+        self.applied[node] = seen = []
+        driver.on_applied.append(lambda batch, seen=seen: seen.extend(entry for entry, _ in batch))
+        return driver
 
     def _tick_unless_writing(self, tick: Callable[[], None]) -> None:
         """Stop Raft's clock during log writes that the test does not hold back.
