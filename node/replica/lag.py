@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from bisect import bisect_right
+from bisect import bisect_left, bisect_right
 from collections import deque
 from typing import NamedTuple
 
@@ -42,6 +42,14 @@ class LagMeter:
         """Record that the log ended at `index` at time `at` (seconds). `transactions` is a cumulative count."""
         if not self._samples or index > self._samples[-1].end:
             self._samples.append(_Sample(at, index, transactions))
+
+    def find_first_index_since(self, at: float) -> int | None:
+        """Return the first index that was sampled at or after time `at`, or None if there is no such sample.
+
+        The index covers everything that the log had at that time, even if the sampling began later.
+        """
+        position = bisect_left(self._samples, at, key=lambda sample: sample.at)
+        return self._samples[position].end if position < len(self._samples) else None
 
     def lag(self, match: int, at: float, size: int) -> Lag:
         """Return the lag of a follower that has match index `match` and is missing `size` bytes of the log.

@@ -2,7 +2,8 @@
 
 from raftstorage.node.datadir.identity import new_instance
 from raftstorage.node.membership.members import MembershipManager
+from raftstorage.node.replica.lag import LagMeter
 
 
-def manage_members(driver):
-    return MembershipManager(driver, new_instance, {}, restored=False)
+def manage_members(driver, meter=None):
+    return MembershipManager(driver, new_instance, {}, meter or LagMeter(), restored=False)

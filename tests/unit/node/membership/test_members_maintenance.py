@@ -9,7 +9,7 @@ from typing import Any
 
 from raftstorage.node.membership.members import LeaderMaintenance
 from raftstorage.node.raft.types import Role, RoleChange
-from raftstorage.node.replica.lag import Lag
+from raftstorage.node.replica.lag import Lag, LagMeter
 from raftstorage.node.replica.state import PeerState
 
 
@@ -21,7 +21,7 @@ def test_cancellation_at_the_moment_of_election_is_not_lost() -> None:
         driver: Any = SimpleNamespace(on_ready=ready, on_role=[], on_installed=[], applied_index=0)
         driver.transactions = 0
         driver.role = Role.FOLLOWER
-        leadership = LeaderMaintenance(driver, members=Any, observer=Any)  # type: ignore[arg-type]
+        leadership = LeaderMaintenance(driver, members=Any, meter=LagMeter(), observer=Any)  # type: ignore[arg-type]
         task = asyncio.create_task(leadership.run())
         await asyncio.sleep(0)
         await asyncio.sleep(0)  # the task is now waiting
@@ -42,7 +42,7 @@ def test_a_new_leader_knows_the_lag_of_its_followers() -> None:
         driver: Any = SimpleNamespace(on_ready=[], on_role=[], on_installed=[], role=Role.FOLLOWER)
         driver.transactions = 0
         driver.applied_index, driver.missing_bytes = 1_000, lambda match: 50 * (1_500 - match)
-        leadership = LeaderMaintenance(driver, members=Any, observer=Any)  # type: ignore[arg-type]
+        leadership = LeaderMaintenance(driver, members=Any, meter=LagMeter(), observer=Any)  # type: ignore[arg-type]
         task = asyncio.create_task(leadership.run())
         await asyncio.sleep(0)
         driver.on_ready[0]()  # measure now instead of in a second
@@ -70,7 +70,7 @@ def test_a_follower_that_has_not_responded_yet_does_not_lag_by_the_whole_log() -
         driver.peers = lambda: peers
         members: Any = SimpleNamespace(reconcile=lambda: asyncio.sleep(0))
         observer: Any = SimpleNamespace(lags=seen.set_result)
-        task = asyncio.create_task(LeaderMaintenance(driver, members, observer).run())
+        task = asyncio.create_task(LeaderMaintenance(driver, members, LagMeter(), observer).run())
         await asyncio.sleep(0)
         driver.on_ready[0]()
         assert {node: lag.entries for node, lag in (await seen).items()} == {2: 0, 3: 1_000, 4: 100}
@@ -88,7 +88,7 @@ def test_the_lag_of_a_peer_that_never_responds_counts_from_the_election() -> Non
         driver.peers = lambda: [PeerState(2, 0, "probe")]
         members: Any = SimpleNamespace(reconcile=lambda: asyncio.sleep(0))
         observer: Any = SimpleNamespace(lags=seen.put_nowait)
-        task = asyncio.create_task(LeaderMaintenance(driver, members, observer).run())
+        task = asyncio.create_task(LeaderMaintenance(driver, members, LagMeter(), observer).run())
         driver.applied_index = 1_000
         driver.on_role[0](RoleChange(Role.LEADER, 2, 1))
         for entries in (0, 5, 50):
