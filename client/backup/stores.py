@@ -72,6 +72,7 @@ def naming_file(name: str) -> Iterator[None]:
 _BACKUP = interface.Purpose(
     "backup",
     allows_single_writer=True,
+    requires_directory_sync=False,
     error=BackupError,
     unavailable=Unavailable,
     missing=Missing,

@@ -49,6 +49,8 @@ class Purpose(NamedTuple):
     noun: str
     #: Whether files may be created without conditional PUT, if the operator ensures a single writer.
     allows_single_writer: bool
+    #: Whether a file system that cannot sync directories is refused. A blob store has the only copy of its files.
+    requires_directory_sync: bool = True
     error: type[StoreError] = StoreError
     unavailable: type[Unavailable] = Unavailable
     missing: type[Missing] = Missing

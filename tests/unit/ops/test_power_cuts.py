@@ -5,6 +5,7 @@ import os
 import shutil
 from contextlib import closing
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from unittest import mock
 
@@ -13,6 +14,7 @@ import ZODB
 from raftstorage.client import Blob
 from raftstorage.client import open as open_database
 from raftstorage.client.backup.announcements import announce
+from raftstorage.client.backup.locations import open_store
 from raftstorage.client.backup.manifest import blob_name
 from raftstorage.ops.backups import writer
 from raftstorage.ops.connect.clusters import open_cluster
@@ -24,6 +26,8 @@ from raftstorage.ops.transfer.blob_directory import CLAIM_FILE, release_claim, w
 from raftstorage.ops.transfer.datafs_writer import publish
 from raftstorage.ops.transfer.filestorage import prepare_target
 from raftstorage.proto.stores.directory import DirectoryStore
+from raftstorage.proto.stores.interface import StoreError
+from raftstorage.proto.stores.locations import open_blob_store
 from raftstorage.proto.util import files
 from ZODB.FileStorage import FileStorage
 
@@ -171,6 +175,61 @@ def test_only_a_directory_that_can_never_be_synced_is_skipped(source, tmp_path, 
     run("certs", "token", "shop", "--role", "reader", "--file", share / "tokens", status=status)
 
 
+def fail_syncs(monkeypatch, share, code, *, of_directories=True):
+    """Mock a file system at `share` on which each sync of a directory, or else of a file, fails with `code`."""
+
+    def sync_or_fail(real, descriptor):
+        path = Path(f"/proc/self/fd/{descriptor}").resolve()
+        if path.is_relative_to(share.resolve()) and path.is_dir() is of_directories:
+            raise OSError(code, "mock refusal")
+        real(descriptor)
+
+    for name in ("fsync", "fdatasync"):
+        monkeypatch.setattr(os, name, partial(sync_or_fail, getattr(os, name)))
+
+
+def write_file(store):
+    with store.open_writer("segments/file") as file:
+        file.write(b"data")
+
+
+def move_in_file(store):
+    store.move_in(store.create_temporary_file(), "blobs/00/0")
+    store.flush()
+
+
+@pytest.mark.parametrize("write", [lambda store: store.create("file", b"data"), write_file, move_in_file])
+@pytest.mark.parametrize("open_", [open_store, open_blob_store])
+@pytest.mark.parametrize("of_directories", [True, False])
+@pytest.mark.parametrize("code", [errno.EINVAL, errno.ENOTSUP, errno.EIO])
+def test_only_a_backup_skips_an_impossible_directory_sync(
+    tmp_path, monkeypatch, write, open_, of_directories, code
+):
+    store = open_(str(tmp_path / "store"))
+    fail_syncs(monkeypatch, tmp_path, code, of_directories=of_directories)
+    is_impossible = of_directories and code != errno.EIO
+    if is_impossible and open_ is open_store:
+        write(store)
+    else:
+        with pytest.raises(StoreError, match="mock refusal") as failure:
+            write(store)
+        assert ("cannot sync the directory" in str(failure.value)) is is_impossible
+
+
+def test_a_share_without_directory_syncs_can_hold_a_backup_but_no_node(source, tmp_path, monkeypatch):
+    fail_syncs(monkeypatch, share := tmp_path / "share", errno.EINVAL)
+    for _ in range(2):
+        run("backup", share / "backup", "--cluster", source)
+    run("backup", "try", share / "backup")
+    assert "cannot sync the directory" in run("restore", share / "backup", "--dir", share / "node", status=1)
+    assert "cannot sync the directory" in run("shell", f"embedded:{share}/new", "-c", "pass", status=1)
+    with (
+        pytest.raises(OSError, match="cannot sync"),
+        files.open_durably(share / "file", temporary=share / "new-file"),
+    ):
+        pass
+
+
 def test_blob_is_replaced_only_by_a_durable_copy(disk):
     store = DirectoryStore(disk.root / "new")
     for _ in range(2):
@@ -197,7 +256,7 @@ def fail_syncs_of_objects(*errors):
             raise errors.pop()
         sync_directory(directory)
 
-    return mock.patch.object(files, "sync_directory", sync_or_fail)
+    return mock.patch("raftstorage.proto.stores.directory.sync_directory", sync_or_fail)
 
 
 @pytest.mark.parametrize("failed_syncs", [0, 1, 2])
