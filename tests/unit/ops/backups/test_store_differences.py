@@ -146,8 +146,9 @@ def test_a_store_may_refuse_a_deletion_with_any_permanent_status(mock, monkeypat
 @pytest.mark.parametrize("open_", [open_store, open_blob_store])
 def test_a_denied_read_of_a_missing_file_names_the_permission(mock, open_):
     mock.denies_missing_files = True
-    with pytest.raises(Refused, match="s3:ListBucket without a prefix condition"):
+    with pytest.raises(Refused, match="s3:ListBucket without a prefix condition") as refusal:
         open_(LOCATION).create("new", b"data")
+    assert f"Allow {LOCATION.removeprefix('s3://')}/* in the key's policy" in str(refusal.value)
 
 
 def test_the_advice_for_a_versioned_bucket_leaves_the_blob_store_working(mock, monkeypatch):
