@@ -258,10 +258,11 @@ groups:
           runbook: docs/operations/alerts.md#raftstoragememberlags
 
       - alert: RaftStorageElections
-        # A rolling upgrade changes the leader about once per voter.
+        # A rolling upgrade changes the leader about once per voter. A node whose directory was moved or copied
+        # adds 1048576 to the term without an election.
         expr: |
-          max by (namespace, job) (raftstorage_node_term)
-            - min_over_time(max by (namespace, job) (raftstorage_node_term)[15m:30s])
+          max by (namespace, job) (raftstorage_node_term) % 1048576
+            - min_over_time((max by (namespace, job) (raftstorage_node_term) % 1048576)[15m:30s])
             > 2 * max by (namespace, job) (raftstorage_node_voters)
         for: 5m
         labels: {severity: warning, feature: cluster}

@@ -191,7 +191,7 @@ tests:
     input_series:
       - {series: 'raftstorage_node_unplanned_starts{job="objects", instance="a"}', values: '0x9 1x9 2x9 3x9 4x20'}
       - {series: 'process_start_time_seconds{job="shop", instance="x"}', values: '0+60x60'}
-      - {series: 'raftstorage_node_term{job="objects", instance="a"}', values: '1+1x60'}
+      - {series: 'raftstorage_node_term{job="objects", instance="a"}', values: '1048577+1x60'}
       - {series: 'raftstorage_node_voters{job="objects", instance="a"}', values: '3x60'}
     alert_rule_test:
       - alertname: RaftStorageNodeRestarts

@@ -59,6 +59,14 @@ tests:
       - {expr: 'count_over_time(ALERTS{alertstate="firing"}[40m])', eval_time: 40m, exp_samples: []}
       - {expr: 'count(count_over_time(ALERTS{alertstate="pending"}[40m])) > bool 0', eval_time: 40m, exp_samples: [{labels: '{}', value: 1}]}
 
+  - name: the directories of two voters are moved to other disks
+    interval: 1m
+    input_series:
+      - {series: 'raftstorage_node_term{instance="a"}', values: '7x5 1048584x5 2097161x20'}
+      - {series: 'raftstorage_node_voters{instance="a"}', values: '3x32'}
+    promql_expr_test:
+      - {expr: 'count_over_time(ALERTS{alertname="RaftStorageElections"}[30m])', eval_time: 30m, exp_samples: []}
+
   - name: one node alone, restarted by its operator every half an hour
     interval: 1m
     input_series:

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 import yaml
+from raftstorage.node.datadir.startup import CLONE_TERM_GAP
 from raftstorage.node.monitoring.database_metrics import DatabaseCollector, DatabaseSample
 from raftstorage.proto.storage_pb2 import PackState, Subscription, Trial
 
@@ -82,6 +83,10 @@ def test_nodes_export_the_metrics_that_subscriber_alerts_use() -> None:
     exported = {metric.name for metric in collector.collect() if metric.samples}
     queried = set(re.findall(r"raftstorage_copy_\w+", RULES.read_text()))
     assert queried <= exported and "raftstorage_copy_trial_age_seconds" in queried
+
+
+def test_the_alert_on_elections_ignores_the_terms_that_a_copy_skips() -> None:
+    assert re.findall(r"% (\d+)", ALERTS["RaftStorageElections"]["expr"]) == [str(CLONE_TERM_GAP)] * 2
 
 
 def test_each_alert_is_tested() -> None:
