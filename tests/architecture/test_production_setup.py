@@ -39,6 +39,11 @@ def test_the_unit_and_the_admin_commands_keep_temporary_files_on_a_disk() -> Non
     assert "-E TMPDIR=/var/tmp" in definitions.partition("as_node()")[2]
 
 
+def test_the_unit_requires_only_the_mounts_of_the_data_directory() -> None:
+    (options,) = read_blocks(PRODUCTION, "Configure the cluster", "toml")
+    assert re.findall(r"(?m)^RequiresMountsFor=(.*)", (ROOT / UNIT).read_text()) == [tomllib.loads(options)["dir"]]
+
+
 @pytest.mark.parametrize("page", [PRODUCTION, OPERATIONS, PLONE])
 def test_each_installation_has_constraints(page: str) -> None:
     installations = re.findall(r"pip install .*", read_page(page).replace("\\\n", ""))
