@@ -10,14 +10,16 @@ from concurrent.futures import ThreadPoolExecutor
 from tests.campaigns.systemd.machines import require
 from tests.campaigns.systemd.manual import DRILLS
 from tests.campaigns.systemd.site import Site
-from tests.support.manual import read_blocks
+from tests.support.manual import read_blocks, read_page
+
+SECTION = DRILLS, "Rehearse a failover with systemd"
 
 
 def rehearse_failover(site: Site) -> int:
     """Kill the leader under `drill watch`, and return the number of its machine."""
     machines = site.machines
-    watch, kill = read_blocks(DRILLS, "Rehearse a failover with systemd")
-    machines.run_as_admin(*read_blocks(DRILLS, "Give the drill its own database"))
+    watch, kill = read_blocks(*SECTION)
+    machines.run_as_admin(*re.findall("`(raftstorage database create .*)`", read_page(*SECTION)))
     watch = watch.strip().replace("raftstorage ", f"echo $$ > drill.pid && exec {sys.executable} -m raftstorage ")
     log = machines.directory / "drill.log"
     log.write_text("")
