@@ -22,6 +22,7 @@ def configure_nodes(machines: Machines, settings: Path, new_backup: str) -> None
         re.sub(".*(certs init|backup keygen).*", "", read_blocks(PRODUCTION, "Configure the cluster")[-1])
     )
     machines.save("admin.sh", read_blocks(PRODUCTION, "Start the cluster")[0])
+    machines.run(manual.span(". ./admin.sh && check_machines 1 2 3", "one-host.md"))
 
 
 def restore_on_nodes(machines: Machines, host_backup: str) -> None:

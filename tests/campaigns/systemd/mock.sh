@@ -43,6 +43,7 @@ systemctl() {
     id=${id#*@}
     case $1 in
         enable) return 0 ;;
+        cat) echo "ExecStart=$EXEC_START" && if [ -e drop-in.conf ]; then cat drop-in.conf; fi; return ;;
         kill) SIGNAL=$3 systemctl restart "$4"; return ;;    # systemd restarts a node that was killed
         stop | disable | restart) ;;
         *) echo "the mock of systemctl does not support $1" >&2 && return 1 ;;

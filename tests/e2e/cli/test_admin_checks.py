@@ -1,0 +1,159 @@
+"""The systemd procedures stop before they change anything, if their commands do not fit the operator's set-up.
+
+The machines are mocks, and run no nodes. `tests.campaigns.systemd --choices` has real ones.
+"""
+
+from __future__ import annotations
+
+import re
+
+import pytest
+
+from tests.campaigns.systemd.local import LocalMachines
+from tests.campaigns.systemd.machines import ALL_NODES
+from tests.campaigns.systemd.manual import OPERATIONS, PRODUCTION, QUORUM_LOSS
+from tests.support.manual import read_blocks
+
+(PRINTED,) = read_blocks(PRODUCTION, "Configure the cluster", "toml")
+OPTIONS = f'{PRINTED}blob-store = "s3://blobs/site"\n'
+DATA = "var/lib/raftstorage/node"
+#: Mocks that record each change in the file `changes`. A data directory with a sibling `mounted` is a mount point.
+MOCKS = """
+record() { echo "$*" >> $MACHINES/changes; }
+raftstorage() { record raftstorage "$@"; }
+scp() { :; }
+systemctl() { if [ $1 = cat ]; then cat drop-in.conf; else record systemctl "$@"; fi; }
+systemd-run() {
+    case $* in *RequiresMountsFor*) [ ! -e unavailable ] ;; *"backup list"*) [ ! -e no-backup ] ;; esac
+}
+mountpoint() { [ -e $2/../mounted ]; }
+"""
+SECONDARY = read_blocks("operations/disaster-recovery.md", "Recover a large site quickly")
+RESTORE, RECOVERY = (
+    read_blocks(OPERATIONS, "Restore the cluster"),
+    read_blocks(QUORUM_LOSS, "Recover with systemd"),
+)
+#: Each procedure that reads or edits node.toml, with the machines that it empties.
+PROCEDURES = {
+    "restore": (RESTORE[1], ALL_NODES),
+    "start after a restore": (RESTORE[2], ()),
+    "stop for a recovery": (RECOVERY[0], ()),
+    "rejoin after a recovery": (RECOVERY[2], (2, 3, 7)),
+    "replace a corrupt node": ("empty_node 3", (3,)),
+    "configure a replica": ("copy_files 7", ()),
+    "remove a replica": (read_blocks(OPERATIONS, "Add a read replica")[1], (7,)),
+    "set up a secondary": (SECONDARY[0], ()),
+    "grow a secondary": (SECONDARY[3], ()),
+    "read the location": ("backup_location", ()),
+}
+MISREAD = {
+    "single quotes": OPTIONS.replace('"', "'"),
+    "single quotes for the backup": OPTIONS.replace('"s3://backups/site"', "'s3://backups/site'"),
+    "no spaces": OPTIONS.replace("backup = ", "backup="),
+    "aligned": OPTIONS.replace("backup = ", "backup     = "),
+    "indented": OPTIONS.replace("blob-store", "  blob-store"),
+    "underscore": OPTIONS.replace("blob-store", "blob_store"),
+    "capitals": OPTIONS.replace("blob-store", "BLOB-STORE"),
+    "quoted name": OPTIONS.replace("blob-store", '"blob-store"'),
+    "three quotes": OPTIONS.replace('"s3://blobs/site"', '"""s3://blobs/site"""'),
+    "escape": OPTIONS.replace("blobs/site", r"blobs\u002fsite"),
+    "one member per line": OPTIONS.replace(", ", ",\n  "),
+    "carriage returns": OPTIONS.replace("\n", "\r"),
+    "no members": re.sub("member = .*", 'join = ["node-1:7441"]', OPTIONS),
+    "another dir": OPTIONS.replace(DATA, f"{DATA}-2"),
+    "no dir": re.sub("dir = .*", "", OPTIONS),
+}
+ACCEPTED = {
+    "as printed": PRINTED,
+    "with a blob store": OPTIONS,
+    "without a backup": re.sub("backup.*", "", PRINTED),
+    "comments": OPTIONS.replace("\n", "  # a note\n") + "# backup='old'\n",
+    "Windows line endings": OPTIONS.replace("\n", "\r\n"),
+    "other options in any form": f"{OPTIONS}pack_collect=[\n  'shop',\n]\n",
+    "final slash": OPTIONS.replace(DATA, f"{DATA}/"),
+}
+#: A file that makes a machine unfit, with its content, and what the refusal says.
+OBSTACLES = {
+    "mount point": (f"{DATA}/../mounted", "", "is a mount point"),
+    "missing volume": ("unavailable", "", "is not available"),
+    "dir in a drop-in file": ("drop-in.conf", "Environment=RAFTSTORAGE_NODE_DIR=/data", "overrides dir"),
+}
+
+
+@pytest.fixture
+def machines(tmp_path):
+    with LocalMachines(tmp_path) as machines:
+        (tmp_path / "admin.sh").write_text(read_blocks(PRODUCTION, "Start the cluster")[0] + MOCKS)
+        (tmp_path / "node.toml").write_text(OPTIONS)
+        (tmp_path / "replica-7.toml").touch()
+        for number in ALL_NODES:
+            (tmp_path / f"node-{number}/{DATA}/log").mkdir(parents=True)
+            (tmp_path / f"node-{number}/drop-in.conf").touch()
+        yield machines
+
+
+def type_commands(machines, commands):
+    """Type commands into a shell that, like an operator's, continues after a failure."""
+    return machines.call(f"set +e; . ./admin.sh\n{commands}")
+
+
+def list_nodes_with_data(machines):
+    return tuple(number for number in ALL_NODES if (machines.directory / f"node-{number}/{DATA}/log").exists())
+
+
+def read_own_files(machines):
+    return [(machines.directory / name).read_bytes() for name in ("admin.sh", "node.toml", "replica-7.toml")]
+
+
+def assert_stops(machines, commands, reason):
+    before = read_own_files(machines)
+    status, output = type_commands(machines, commands)
+    assert status and reason in output, (commands, output)
+    assert not (machines.directory / "changes").exists(), commands
+    assert (list_nodes_with_data(machines), read_own_files(machines)) == (ALL_NODES, before)
+
+
+@pytest.mark.parametrize("form", MISREAD)
+def test_each_procedure_stops_for_a_file_that_it_would_misread(machines, tmp_path, form):
+    (tmp_path / "node.toml").write_text(MISREAD[form])
+    for commands, _ in PROCEDURES.values():
+        assert_stops(machines, commands, "in node.toml")
+
+
+@pytest.mark.parametrize("form", ACCEPTED)
+def test_the_check_accepts_what_the_commands_can_read(machines, tmp_path, form):
+    (tmp_path / "node.toml").write_text(ACCEPTED[form])
+    location = "" if form == "without a backup" else "s3://backups/site"
+    assert type_commands(machines, "backup_location") == (0, location)
+
+
+@pytest.mark.parametrize("obstacle", OBSTACLES)
+@pytest.mark.parametrize("number", [1, 3, 7])
+def test_a_procedure_checks_each_machine_before_it_empties_any(machines, tmp_path, obstacle, number):
+    path, content, reason = OBSTACLES[obstacle]
+    (tmp_path / f"node-{number}" / path).write_text(content)
+    for commands, emptied in PROCEDURES.values():
+        if number in emptied:
+            assert_stops(machines, commands, reason)
+
+
+def test_a_restore_empties_no_node_without_a_backup(machines, tmp_path):
+    (tmp_path / "node-1/no-backup").touch()
+    assert_stops(machines, RESTORE[1], "")
+
+
+def test_a_restore_continues_once_the_files_have_left_a_mount_point(machines, tmp_path):
+    (volume := tmp_path / "node-3" / DATA).with_name("mounted").touch()
+    (volume / "lost+found").mkdir()
+    (move_files,) = read_blocks(OPERATIONS, "If a check stops a procedure")
+    assert type_commands(machines, move_files + RESTORE[1]) == (0, "")
+    assert [path.name for path in volume.iterdir()] == ["lost+found"]
+    assert not list_nodes_with_data(machines)
+    assert len(list(tmp_path.glob(f"node-*/{DATA}.*/log"))) == len(ALL_NODES)
+
+
+def test_a_restore_uses_the_operators_data_directory(machines, tmp_path):
+    for name in ("admin.sh", "node.toml"):
+        (tmp_path / name).write_text((tmp_path / name).read_text().replace(DATA, f"{DATA}/log"))
+    assert type_commands(machines, RESTORE[1]) == (0, "")
+    assert len(list(tmp_path.glob(f"node-*/{DATA}/log.*"))) == len(ALL_NODES)
