@@ -21,13 +21,17 @@ QUIET = {"stdin": subprocess.DEVNULL, "stderr": subprocess.STDOUT}
 
 
 class Server:
-    """One server. `installed` has its programs, and `scratch` receives its data and logs."""
+    """One server. `installed` has its programs, and `scratch` receives its data and logs.
+
+    Only MinIO can listen on another `host`, which must be in a test's own network.
+    """
 
     region, key, secret = "us-east-1", KEY, SECRET
     #: The kinds of bucket that the store has, and those in which it honours conditional PUT.
     bucket_kinds = conditional_kinds = ("plain", "versioned", "locked")
 
-    def __init__(self, installed, scratch):
+    def __init__(self, installed, scratch, host="127.0.0.1"):
+        self.host = host
         self.installed, self.scratch = Path(installed).resolve(), Path(scratch).resolve()
         self.scratch.mkdir(parents=True, exist_ok=True)
         self.port, self.processes = free_ports(1)[0], {}
@@ -36,7 +40,7 @@ class Server:
     @property
     def variables(self):
         return {
-            "AWS_ENDPOINT_URL": f"http://127.0.0.1:{self.port}",
+            "AWS_ENDPOINT_URL": f"http://{self.host}:{self.port}",
             "AWS_ACCESS_KEY_ID": self.key,
             "AWS_SECRET_ACCESS_KEY": self.secret,
             "AWS_REGION": self.region,
@@ -161,7 +165,12 @@ class MinIO(Server):
             "MINIO_ROOT_USER": KEY, "MINIO_ROOT_PASSWORD": SECRET, "MINIO_SITE_REGION": self.region,
             "MINIO_UPDATE": "off", "MINIO_BROWSER": "off", "MINIO_CALLHOME_ENABLE": "off",
         }  # fmt: skip
-        return [self.installed / "bin/minio", "server", f"--address=127.0.0.1:{self.port}", self.scratch / "data"]
+        return [
+            self.installed / "bin/minio",
+            "server",
+            f"--address={self.host}:{self.port}",
+            self.scratch / "data",
+        ]
 
 
 class Garage(Server):

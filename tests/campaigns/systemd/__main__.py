@@ -14,6 +14,7 @@ from tests.campaigns.hosts.network import find_skip_reason
 from tests.campaigns.systemd import sized
 from tests.campaigns.systemd.cache import build_root, download_wheels
 from tests.campaigns.systemd.campaign import list_steps, require_no_crash
+from tests.campaigns.systemd.choices import Choices
 from tests.campaigns.systemd.lab import Lab
 from tests.campaigns.systemd.limits import Limits
 from tests.campaigns.systemd.manual import ROOT
@@ -45,6 +46,9 @@ def main(
     is_sized: Annotated[
         bool, typer.Option("--sized", help="Only run all jobs, on machines of the printed sizes.")
     ] = False,
+    choices: Annotated[
+        bool, typer.Option("--choices", help="Only reboot and restore, with late volumes and the printed policy.")
+    ] = False,
 ) -> None:
     """Type the Plone guide and the systemd procedures into containers, while files are uploaded to Plone."""
     missing = [each for each in ("systemd-nspawn", "debootstrap", "ssh", "scp") if not shutil.which(each)]
@@ -53,6 +57,14 @@ def main(
     started = time.monotonic()
     with prepare_lab(cache.resolve(), old, has_bucket=bucket, limits=sized.LIMITS if is_sized else None) as lab:
         lab.start()
+        if choices:
+            for choice in Choices(lab, cache).list_steps():
+                print(f"{time.monotonic() - started:4.0f} s: {choice.__doc__}", flush=True)
+                choice()
+            print("the nodes have waited for their volumes, and the restore has stopped before it did harm")
+            return
+        if bucket:
+            lab.start_bucket()
         if repair:
             repair_after_pack(lab)
             print("systemd has restarted the damaged node once, and the node has repaired itself")

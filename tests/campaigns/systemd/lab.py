@@ -66,7 +66,7 @@ class Lab(Machines):
         self._cgroups: dict[str, list[Path]] = {}
 
     def start(self) -> None:
-        """Start everything. Until the lab is closed, the calling thread is in the admin machine's network."""
+        """Start the machines. Until the lab is closed, the calling thread is in the admin machine's network."""
         self.callback(self.hosts.close)
         self.hosts.create()
         self.callback(enter_network, self.enter_context(_OWN_NETWORK.open()))
@@ -76,10 +76,12 @@ class Lab(Machines):
         self._set_up_ssh()
         for name in CONTAINERS:
             self.callback(self._destroy, name)
+            self._create_disk(name)
             self._boot(name)
-        if self.has_bucket:
-            store = seaweedfs(self.directory / "bucket", self.hosts.ip[ADMIN])
-            _, self.store_variables = self.enter_context(store)
+
+    def start_bucket(self) -> None:
+        store = seaweedfs(self.directory / "bucket", self.hosts.ip[ADMIN])
+        _, self.store_variables = self.enter_context(store)
 
     def install_nodes(self, release: str, *numbers: int) -> None:
         (commands,) = read_blocks(PRODUCTION, "Install")
@@ -90,8 +92,16 @@ class Lab(Machines):
         for number in numbers:
             self._destroy(f"node-{number}")
         for number in numbers:
+            self._create_disk(f"node-{number}")
             self._boot(f"node-{number}")
         self.install_nodes("new", *numbers)
+
+    def reboot_nodes(self, *numbers: int) -> None:
+        """Kill these machines, and then boot them from their disks."""
+        for number in numbers:
+            self._destroy(f"node-{number}")
+        for number in numbers:
+            self._boot(f"node-{number}")
 
     def fetch_metrics(self, number: int) -> str:
         with urllib.request.urlopen(f"http://{self.hosts.ip[f'node-{number}']}:9441/metrics", timeout=60) as page:
@@ -130,8 +140,7 @@ class Lab(Machines):
             (self.directory / "bin" / name).write_text(f'#!/bin/sh\nexec {shutil.which(name)} -F {config} "$@"\n')
             (self.directory / "bin" / name).chmod(0o755)
 
-    def _boot(self, name: str) -> None:
-        """Boot a machine with a new disk, and wait until it accepts logins."""
+    def _create_disk(self, name: str) -> None:
         disk = self.directory / name
         shutil.rmtree(disk, ignore_errors=True)
         files = {
@@ -149,6 +158,10 @@ class Lab(Machines):
             shutil.copytree(checkout, disk / "upper/root" / release)
         for each in ("work", "merged"):
             (disk / each).mkdir()
+
+    def _boot(self, name: str) -> None:
+        """Boot a machine, and wait until it accepts logins."""
+        disk = self.directory / name
         cgroup = own_name()
         self._cgroups[name] = [each / cgroup for each in _HIERARCHIES if (each / "cgroup.procs").exists()]
         limits = None if name == SITE else self._limits

@@ -82,6 +82,9 @@ class Machines(ExitStack, ABC):
     def save(self, name: str, text: str) -> None:
         self.run(f"cat > {name} <<'END'\n{text}END")
 
+    def save_store_variables(self) -> None:
+        self.save("store.env", "".join(f"{name}={text}\n" for name, text in self.store_variables.items()))
+
     def read_status(self) -> Any:
         command = "raftstorage status --cluster $nodes --timeout 30s --json 2>/dev/null || true"
         return json.loads(self.call(f". ./admin.sh; {command}")[1])

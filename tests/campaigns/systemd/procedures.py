@@ -50,7 +50,7 @@ def deploy(machines: Machines, *, with_upkeep: bool, further_options: str = "") 
     options = options if with_upkeep else "".join(options.splitlines(keepends=True)[:-4])
     machines.save("node.toml", choose_backup(machines, options) + machines.timing_options + further_options)
     if machines.store_variables:
-        machines.save("store.env", "".join(f"{name}={text}\n" for name, text in machines.store_variables.items()))
+        machines.save_store_variables()
     else:
         machines.run(share)
     machines.run(certificates)
