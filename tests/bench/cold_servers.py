@@ -33,9 +33,12 @@ VOLUME_STATE_BYTES = 72 + (24 << 20)
 _LOG_EVERY_LAG = """
 import os, runpy, time
 from raftstorage.node.process.stalls import StallMonitor
+cpu_times = []
 def record_lag(self, seconds, now, original=StallMonitor.record_lag):
+    cpu_times[:] = [*cpu_times[-1:], time.thread_time()]
     if seconds > 0.005:
-        os.write(2, b"late tick: %f %f\\n" % (time.monotonic() - seconds, seconds))
+        cpu_seconds = cpu_times[-1] - cpu_times[0]
+        os.write(2, b"late tick: %f %f %f\\n" % (time.monotonic() - seconds, seconds, cpu_seconds))
     return original(self, seconds, now)
 StallMonitor.record_lag = record_lag
 runpy.run_module("raftstorage.ops.child", run_name="__main__")
@@ -60,6 +63,14 @@ class Volume:
         return struct.unpack_from("q", self._state, 16)[0]
 
 
+class Stall(NamedTuple):
+    """A late tick: when it was due, its lag, and the event loop's CPU time since the previous tick."""
+
+    due: float
+    seconds: float
+    cpu_seconds: float
+
+
 class ColdCluster(LocalCluster):
     """Nodes that run in `interpreter` on `volumes`, and log each late tick."""
 
@@ -75,10 +86,13 @@ class ColdCluster(LocalCluster):
     def command(self, i: int) -> list[str]:
         return ["-c", _LOG_EVERY_LAG, *super().command(i)[2:]]
 
+    def list_stalls(self, i: int, since: float) -> list[Stall]:
+        lags = re.findall(r"late tick: (\S+) (\S+) (\S+)", self.log_path(i).read_text())
+        return [Stall(*map(float, lag)) for lag in lags if float(lag[0]) > since]
+
     def find_longest_stall(self, since: float) -> float:
         """Return the longest lag of a tick. The stall itself may be up to one tick (50 ms) longer."""
-        lags = re.findall(r"late tick: (\S+) (\S+)", "".join(self.log_path(i).read_text() for i in self.members))
-        return max((float(lag) for at, lag in lags if float(at) > since), default=0.0)
+        return max((stall.seconds for i in self.members for stall in self.list_stalls(i, since)), default=0.0)
 
     def sum_cpu_seconds(self) -> float:
         return sum(cpu_seconds(self.pid(i)) for i in self.members)

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import subprocess
 import sys
+from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
+from typing import Any
 
 import psutil
 
@@ -15,10 +17,13 @@ ROOT = Path(__file__).resolve().parents[2]
 class Program:
     """A context manager that runs `python -m MODULE ARGUMENT...`. On exit it closes stdin and waits.
 
-    If `module` is a path, that file is run instead. `python` selects the interpreter.
+    If `module` is a path, that file is run instead. `python` selects the interpreter, and `options`
+    are for Popen.
     """
 
-    def __init__(self, module: str | Path, *arguments: object, python: str = sys.executable) -> None:
+    def __init__(
+        self, module: str | Path, *arguments: object, python: str = sys.executable, **options: Any
+    ) -> None:
         program = ["-P", str(module)] if isinstance(module, Path) else ["-m", module]
         self._process = subprocess.Popen(
             [python, "-W", "ignore", *program, *map(str, arguments)],
@@ -27,7 +32,20 @@ class Program:
             text=True,
             bufsize=1,
             cwd=ROOT,
+            **options,
         )
+
+    @property
+    def pid(self) -> int:
+        return self._process.pid
+
+    def read_to_end(self) -> Iterator[str]:
+        """Yield the remaining lines of output as they arrive."""
+        assert self._process.stdout is not None
+        yield from self._process.stdout
+
+    def wait(self) -> int:
+        return self._process.wait()
 
     def write_line(self, line: str = "") -> None:
         assert self._process.stdin is not None

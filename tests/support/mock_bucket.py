@@ -1,7 +1,7 @@
 """A mock S3 bucket in memory, which counts requests and bytes.
 
 It serves any number of concurrent requests, and needs less CPU time than its clients, so that a benchmark measures
-the delay and not the store. It has no multipart uploads, and checks no signatures.
+the delay and not the store. It checks no signatures, and no conditions of a multipart upload.
 """
 
 from __future__ import annotations
@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import math
 import re
+import secrets
 import threading
 import time
 from bisect import bisect_left, bisect_right, insort
@@ -34,6 +35,7 @@ class Bucket:
         self._delay = delay
         self.files: dict[str, tuple[bytes, float]] = {}
         self._sorted_names: list[str] = []
+        self._parts: dict[str, dict[int, bytes]] = {}  # by upload id and part number
         self.requests = self.in_flight = self.most_in_flight = 0
         self.counts: Counter[str] = Counter()
         #: The bytes that were read from each file.
@@ -92,6 +94,8 @@ class Bucket:
             return 404, b"<Error><Code>NoSuchKey</Code></Error>", ""
         if "list-type" in query:
             return 200, self._list(dict(parse_qsl(query))).encode(), ""
+        if "upload" in query:
+            return self._upload_in_parts(method, name, dict(parse_qsl(query)), body)
         if method == "PUT":
             if "if-none-match" in headers and name in self.files and not self.ignores_conditions:
                 return 412, b"", ""
@@ -116,6 +120,20 @@ class Bucket:
         if start > last:
             return 416, b"", ""
         return 206, data[start : last + 1], f"{more}Content-Range: bytes {start}-{last}/{len(data)}\r\n"
+
+    def _upload_in_parts(self, method: str, name: str, query: dict[str, str], body: bytes) -> Response:
+        if "uploadId" not in query:
+            upload_id = secrets.token_hex(8)
+            self._parts[upload_id] = {}
+            return 200, f"<Result><UploadId>{upload_id}</UploadId></Result>".encode(), ""
+        if method == "PUT":
+            self._parts[query["uploadId"]][int(query["partNumber"])] = body
+            return 200, b"", ""
+        parts = self._parts.pop(query["uploadId"])
+        if method == "POST":
+            self.versions[name] += 1
+            self.put(name, b"".join(parts[number] for number in sorted(parts)))
+        return 200, b'<Result><ETag>"1"</ETag></Result>', ""
 
     def _delete(self, name: str) -> Response:
         is_locked = name in self.files and 0 <= time.time() - self.files[name][1] < self.locked_seconds

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import math
 import threading
+import time
 from collections import deque
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import closing, contextmanager, suppress
@@ -35,6 +36,25 @@ class _Connection:
             writer.close()
 
 
+class Link:
+    """A rate that all connections and both directions of several proxies share. Any thread may use it."""
+
+    #: A transfer may use the time that has passed by up to this much, so that late timers do not lower the rate.
+    MAX_CREDIT_SECONDS = 0.05
+
+    def __init__(self, bytes_per_second: int) -> None:
+        self.bytes_per_second = bytes_per_second
+        self._free_at = 0.0
+        self._lock = threading.Lock()
+
+    def reserve(self, size: int) -> float:
+        """Queue `size` bytes, and return the seconds until they have passed."""
+        with self._lock:
+            now = time.monotonic()
+            self._free_at = max(self._free_at, now - self.MAX_CREDIT_SECONDS) + size / self.bytes_per_second
+            return self._free_at - now
+
+
 @dataclass(eq=False)
 class Proxy:
     """Forwards connections from `address` to `target`, in the current event loop: `async with Proxy(target)`.
@@ -56,6 +76,8 @@ class Proxy:
     delay_seconds: float = 0.0
     #: The rate of each direction of a connection, or 0 for no limit.
     bytes_per_second: int = 0
+    #: A rate for all connections together, which replaces `bytes_per_second`.
+    link: Link | None = None
     #: At a limited rate, the data of up to this interval is delivered in one write.
     burst_seconds: float = 0.01
     #: The proxy receives up to twice this amount from each side ahead of what it has forwarded.
@@ -177,7 +199,10 @@ class Proxy:
     async def _take_burst(self, data: bytes) -> tuple[bytes, bytes]:
         """Wait until the start of `data` may be sent. Return that start and the rest."""
         size = len(data)
-        if rate := self.bytes_per_second:
+        if link := self.link:
+            size = min(size, math.ceil(link.bytes_per_second * self.burst_seconds))
+            await asyncio.sleep(link.reserve(size))
+        elif rate := self.bytes_per_second:
             size = min(size, math.ceil(rate * self.burst_seconds))
             await asyncio.sleep(size / rate)
         await self._unpaused.wait()

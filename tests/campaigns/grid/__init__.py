@@ -1,0 +1,1 @@
+"""Runs each operation under each ordinary condition, with two revisions in alternation."""

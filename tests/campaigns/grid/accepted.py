@@ -1,0 +1,35 @@
+"""The bad and worse cells that do not fail the grid, each with its reason."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from tests.campaigns.grid.results import WRONG_DATA, Cell
+
+
+class Acceptance(NamedTuple):
+    operation: str
+    #: An empty tuple stands for all conditions.
+    conditions: tuple[str, ...]
+    #: A fault or a measure.
+    finding: str
+    reason: str
+    #: The last version without the cost, so that a further increase is still found. Empty for a fault.
+    old_version: str = ""
+
+
+ACCEPTED = (
+    Acceptance("pack", ("live-site",), "seconds", "a pack yields to loads", "0.13.0"),
+    Acceptance("verify", ("live-site",), "seconds", "verify yields to loads", "0.13.0"),
+    Acceptance("backup", ("live-site",), "seconds", "a backup yields to loads", "0.13.0"),
+    Acceptance("undo", (), "TMPDIR MB", "an undo spools its records twice, to save memory", "0.13.0"),
+)
+
+
+def find_reason(cell: Cell, finding: str, old_version: str) -> str:
+    """Return why a fault or a worse measure of the new side is accepted, or "". Wrong data never is."""
+    for each in ACCEPTED:
+        is_same_cell = each.operation == cell.operation and cell.condition in (each.conditions or [cell.condition])
+        if is_same_cell and each.finding == finding != WRONG_DATA and each.old_version in ("", old_version):
+            return each.reason
+    return ""

@@ -1,0 +1,153 @@
+"""The client of an operation, as a program of either release: `application OPERATION ARGUMENT...`.
+
+It prints a line when it is ready, and starts after a line of input. It then prints SENDING before it first sends
+the operation's data, and ACKNOWLEDGED after each commit. Its exit status is the outcome.
+"""
+
+from __future__ import annotations
+
+import io
+import sys
+from contextlib import closing, redirect_stdout, suppress
+
+import transaction
+import ZODB
+from BTrees.Length import Length
+from persistent.mapping import PersistentMapping
+from raftstorage.client import ClientStorage
+from raftstorage.client.errors import CommitOutcomeUnknown
+from ZODB.Connection import TransactionMetaData
+from ZODB.POSException import ConflictError
+from ZODB.serialize import ObjectWriter
+from ZODB.utils import p64, z64
+
+from tests.campaigns.grid import content
+
+SENDING, ACKNOWLEDGED = "sending", "acknowledged"
+UNKNOWN_OUTCOME_STATUS, WRONG_DATA_STATUS = 75, 76
+#: The Plone guide's timeouts.
+TIMEOUTS = {"wait_timeout": 5, "commit_timeout": 5}
+#: Like Zope, the application repeats a small transaction after a conflict.
+MAX_ATTEMPTS = 4
+
+
+def report(event: str) -> None:
+    print(event, flush=True)
+
+
+def wait_for_start() -> None:
+    report("ready")
+    input()
+
+
+def commit_result(connection, key: int, value: object) -> None:
+    """Store a result, and count it in the counter that the editor shares."""
+    connection.root()["results"][key] = value
+    connection.root()["counter"].change(1)
+    transaction.get().note(content.DESCRIPTION)
+    transaction.commit()
+    report(ACKNOWLEDGED)
+
+
+def commit_small_transactions(db: ZODB.DB, count: int) -> None:
+    connection = db.open()
+    report(SENDING)
+    for number in range(count):
+        for attempt in range(1, MAX_ATTEMPTS + 1):
+            try:
+                commit_result(connection, number, PersistentMapping(value=content.make_bytes(number, 200)))
+                break
+            except ConflictError:
+                transaction.abort()
+                if attempt == MAX_ATTEMPTS:
+                    raise
+
+
+def upload_blob(db: ZODB.DB, megabytes: int) -> None:
+    blob = content.create_large_blob(megabytes)
+    report(SENDING)
+    commit_result(db.open(), 0, blob)
+
+
+def download_blob(db: ZODB.DB, megabytes: int) -> None:
+    blob = db.open().root()["blob"]
+    report(SENDING)
+    if not content.is_large_blob(blob, megabytes):
+        sys.exit(WRONG_DATA_STATUS)
+
+
+def commit_large_records(db: ZODB.DB, megabytes: int) -> None:
+    values = (content.make_large_value(number, megabytes) for number in range(content.LARGE_RECORDS))
+    records = [PersistentMapping(value=value) for value in values]
+    report(SENDING)
+    commit_result(db.open(), 0, records)
+
+
+def commit_many_objects(db: ZODB.DB, count: int) -> None:
+    storage, metadata = db.storage, TransactionMetaData(description=content.DESCRIPTION)
+    with db.transaction() as connection:
+        counter = connection.root()["counter"]
+        changed = ObjectWriter().serialize(Length(counter() + 1))
+        serial = counter._p_serial
+    storage.tpc_begin(metadata)
+    storage.store(p64(content.COUNTER_OID), serial, changed, "", metadata)
+    for number in range(count):
+        storage.store(storage.new_oid(), z64, content.make_small_record(number), "", metadata)
+    report(SENDING)
+    storage.tpc_vote(metadata)
+    storage.tpc_finish(metadata)
+    report(ACKNOWLEDGED)
+
+
+def undo_blanking(db: ZODB.DB, megabytes: int) -> None:
+    oid = db.open().root()["records"][0]._p_oid
+    blanked = db.history(oid)[0]["time"]
+    (entry,) = db.undoLog(0, 1, lambda each: each["time"] <= blanked)
+    report(SENDING)
+    db.undo(entry["id"])
+    transaction.commit()
+    report(ACKNOWLEDGED)
+
+
+PROGRAMS = {
+    function.__name__: function
+    for function in (
+        commit_small_transactions,
+        upload_blob,
+        download_blob,
+        commit_large_records,
+        commit_many_objects,
+        undo_blanking,
+    )
+}
+
+
+def run_program(name: str, addresses: str, blob_dir: str, size: str) -> None:
+    storage = ClientStorage(addresses, blob_dir=blob_dir, warm_start=False, **TIMEOUTS)
+    with closing(ZODB.DB(storage, large_record_size=1 << 30)) as db:
+        wait_for_start()
+        try:
+            PROGRAMS[name](db, int(size))
+        except CommitOutcomeUnknown:
+            sys.exit(UNKNOWN_OUTCOME_STATUS)
+        finally:
+            transaction.abort()
+
+
+def run_command(*arguments: str) -> None:
+    from raftstorage.ops.cli import app
+
+    # The help imports the command, so that the middle of the run is not still the start of Python.
+    with suppress(SystemExit), redirect_stdout(io.StringIO()):
+        app([arguments[0], "--help"])
+    wait_for_start()
+    report(SENDING)
+    with redirect_stdout(sys.stderr):
+        app(list(arguments), prog_name="raftstorage")
+
+
+if __name__ == "__main__":
+    if sys.argv[1] in PROGRAMS:
+        run_program(*sys.argv[1:])
+    else:
+        run_command(*sys.argv[1:])
