@@ -173,7 +173,7 @@ def leader_flow(
         call: The request for the first attempt.
         timeout: Seconds until the deadline, which is extended by the time that slow nodes need for the call's
             parts. No attempt starts after the deadline. The attempt in flight may outlast it, because its timeout
-            starts again whenever the leader reports progress.
+            starts again whenever a part leaves, or the leader reports progress.
         make_retry: Builds the request for later attempts, such as a Commit after a Finish. It is not used while
             the leader that holds the vote only asks the client to retry later.
         start_at: The address of the leader that holds the vote.

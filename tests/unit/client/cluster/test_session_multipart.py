@@ -157,6 +157,7 @@ class Stream:
             self.responses.append,
             self.expect,
             lambda n: self.waiting.pop(n, 0),
+            set(),
         )
 
     def expect(self, callback: Any) -> int:
