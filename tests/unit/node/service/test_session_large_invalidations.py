@@ -11,7 +11,8 @@ import grpc
 import pytest
 from raftstorage.client.cluster.streams.session import Stream
 from raftstorage.node.engine.schema import OIDS_PER_PAGE
-from raftstorage.node.service.session import PIECE_PAGES, LargeInvalidation
+from raftstorage.node.service.session import MAX_BATCH_BYTES, PIECE_PAGES, ClientSession, LargeInvalidation
+from raftstorage.node.service.settings import ServiceSettings
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.epochs import Epoch
 
@@ -193,3 +194,25 @@ def test_every_number_of_pages(pages: int) -> None:
     pieces = [made[number].invalidations.transactions[0] for number in range(len(made))]
     assert [oid for one in pieces for oid in one.oids] == [p64(number) for number in range(pages)]
     assert [one.more for one in pieces] == [True] * (len(pieces) - 1) + [False]
+
+
+@pytest.mark.parametrize("backlog", ["invalidations", "responses", "blob pieces"])
+@run
+async def test_a_session_writes_once_per_loop_iteration(backlog: str) -> None:
+    """The mock stream always has room, so its writes never yield."""
+    session, stream = ClientSession(ServiceSettings()), mock.AsyncMock()
+    session.accepts_pages = True
+    if backlog == "invalidations":
+        session.put_large_invalidation(LargeInvalidation(p64(1), FakeOids(3 * PIECE_PAGES), lambda message: None))
+    for _ in range(3):
+        if backlog == "responses":
+            session.put(pb.Event(record=pb.Record(data=bytes(MAX_BATCH_BYTES))))
+        elif backlog == "blob pieces":
+            session.put_blob_piece(pb.Event(id=1, blob_data={}), b"data")
+    writer, counts = asyncio.create_task(session.write(stream)), []
+    for _ in range(3):
+        await asyncio.sleep(0)
+        counts.append(stream.write.await_count)
+    session.close()
+    await writer
+    assert counts == [1, 2, 3]
