@@ -1,8 +1,10 @@
-"""Runs bulk jobs on three nodes with throttled volumes: `python -m tests.campaigns.throttled JOB...`.
+"""Measures bulk jobs on three nodes with throttled volumes: `python -m tests.campaigns.throttled JOB...`.
 
 The jobs run one after the other in one cluster, beside a small writer and a reader. The campaign fails if a job
 causes an election, misses its deadline, or makes a small call fail. It prints the pauses, which mean something
-only on an idle machine. It requires root, and skips with a reason if the kernel cannot throttle.
+only on an idle machine. The grid's slow volumes compare releases, with smaller jobs.
+
+It requires root, and skips with a reason if the kernel cannot throttle.
 """
 
 from __future__ import annotations
@@ -21,10 +23,10 @@ import ZODB
 from persistent.mapping import PersistentMapping
 from raftstorage.client import ClientStorage
 
-from tests.campaigns.throttled import small_clients
+from tests.campaigns.grid import bystanders
+from tests.campaigns.grid.bystanders import Call
 from tests.campaigns.throttled.cluster import ThrottledCluster
 from tests.campaigns.throttled.jobs import JOBS
-from tests.campaigns.throttled.small_clients import Call
 from tests.support.polling import wait_for
 from tests.support.throttled_volume import find_skip_reason, restart_with_own_mounts
 
@@ -36,7 +38,7 @@ def read_calls(cluster: ThrottledCluster, begin: float, end: float) -> list[Call
     """Return the small calls that overlap a period, once the writer and the reader are both past its end."""
 
     def read() -> list[Call]:
-        calls = [Call(*json.loads(line)) for line in (cluster.home / "calls").read_text().split("\n")[:-1]]
+        calls = [Call(*json.loads(line)) for line in (cluster.home / "calls").read_text().split("\n")[1:-1]]
         return calls if len({each.kind for each in calls if each.begun > end}) == 2 else []
 
     return [
@@ -61,18 +63,18 @@ def measure_job(
         volume.sync()
         volume.limit(rate)
     written = [each.count_written_bytes() for each in cluster.volumes]
-    offsets = [*map(len, cluster.read_logs()), 0]
-    begin, errors = time.time(), []
+    offsets = list(map(len, cluster.read_logs()))
+    begin, errors = time.monotonic(), []
     signal.alarm(deadline)
     try:
         job()
     except Exception as error:
         errors.append(repr(error))
     signal.alarm(0)
-    seconds = time.time() - begin
-    calls = read_calls(cluster, begin, time.time() + SETTLE_SECONDS)
+    seconds = time.monotonic() - begin
+    calls = read_calls(cluster, begin, time.monotonic() + SETTLE_SECONDS)
     errors += [each.error for each in calls if each.error]
-    logs = "".join(log[offset:] for log, offset in zip(cluster.read_logs(), offsets, strict=False))
+    logs = "".join(log[offset:] for log, offset in zip(cluster.read_logs(), offsets, strict=True))
     elections = logs.count("now leader")
     longest = {kind: max(each.seconds for each in calls if each.kind == kind) for kind in ("write", "read")}
     stall_ms = max(map(int, re.findall(r"event loop stalled for (\d+)", logs)), default=0)
@@ -91,7 +93,7 @@ def main(
     jobs: Annotated[list[str], typer.Argument(help=f"Any of: {', '.join(JOBS)}.")],
     rate: Annotated[float, typer.Option(help="Each volume's MB/s, or 0 for no limit.")] = 25,
     mb: Annotated[int, typer.Option(help="The size of each job.")] = 200,
-    keep_mib: Annotated[int, typer.Option(help="The nodes' log. Use 16 for pack and replacement.")] = 256,
+    keep_mib: Annotated[int, typer.Option(help="The nodes' log. Use 16 for pack.")] = 256,
     deadline: Annotated[int, typer.Option(help="Seconds for each job.")] = 100,
     python: Annotated[str, typer.Option(help="The interpreter of the nodes and commands.")] = sys.executable,
 ) -> None:
@@ -110,11 +112,20 @@ def main(
         )
         db = stack.enter_context(closing(ZODB.DB(storage)))
         with db.transaction() as connection:
-            connection.root().update(small=PersistentMapping(count=0), site=PersistentMapping())
+            connection.root().update(bystander=PersistentMapping(count=0), site=PersistentMapping())
         with (cluster.home / "calls").open("w") as output:
-            command = [sys.executable, "-m", small_clients.__name__, cluster.addresses]
-            stack.callback(stack.enter_context(subprocess.Popen(command, stdout=output)).kill)
-        read_calls(cluster, 0, time.time())
+            command = [
+                sys.executable,
+                "-m",
+                bystanders.__name__,
+                cluster.addresses,
+                cluster.home / "blobs",
+                "read",
+                "write",
+            ]
+            process = stack.enter_context(subprocess.Popen(command, stdin=subprocess.PIPE, stdout=output))
+            stack.callback(process.kill)
+        read_calls(cluster, 0, time.monotonic())
         results = [measure_job(cluster, db, name, mb, rate, deadline) for name in jobs]
     raise typer.Exit(not all(results))
 

@@ -65,10 +65,10 @@ class ThrottledCluster:
         lines = ((line, i) for i, log in enumerate(self.read_logs()) for line in log.splitlines())
         return max(each for each in lines if "now leader" in each[0])[1]
 
-    def run_command(self, *arguments: object, database: str = "") -> None:
+    def run_command(self, *arguments: object) -> None:
         """Run `raftstorage` on the leader's machine."""
         command = [self._python, "-m", "raftstorage.ops.cli", *map(str, arguments)]
-        command += ["--cluster", self.addresses + database]
+        command += ["--cluster", self.addresses]
         environment = _environment(self.volumes[self.find_leader()])
         subprocess.run(command, check=True, stdout=subprocess.DEVNULL, env=environment, cwd="/")
 

@@ -17,13 +17,10 @@ from BTrees.Length import Length
 from persistent.mapping import PersistentMapping
 from raftstorage.client import ClientStorage
 from raftstorage.node.replica.log_compaction import CHECK_INTERVAL_SECONDS
-from raftstorage.ops.local import free_ports
 from ZODB.blob import Blob
 from ZODB.Connection import TransactionMetaData
-from ZODB.FileStorage import FileStorage
 from ZODB.tests.StorageTestBase import zodb_pickle
 
-from tests.campaigns.throttled.cluster import VOTERS
 from tests.support.polling import wait_for
 
 PIECE_BYTES = 4 << 20
@@ -135,14 +132,6 @@ def prepare_rebuild(cluster, db, megabytes):
     return rebuild
 
 
-def prepare_import(cluster, db, megabytes):
-    file, blobs = cluster.home / "Data.fs", cluster.home / "blobs"
-    with closing(ZODB.DB(FileStorage(str(file), blob_dir=str(blobs)))) as source:
-        _fill_site(source, megabytes)
-    cluster.run_command("database", "create", "site")
-    return partial(cluster.run_command, "import", file, "--blob-dir", blobs, "--no-verify", database="/site")
-
-
 def prepare_pack(cluster, db, megabytes):
     """Delete 60% of the images, so that the pack copies the others out of the log's files."""
     _fill_cluster(db, megabytes)
@@ -162,31 +151,10 @@ def prepare_pack(cluster, db, megabytes):
     return pack
 
 
-def prepare_backup(cluster, db, megabytes):
-    _fill_cluster(db, megabytes)
-    return partial(cluster.run_command, "backup", cluster.volumes[cluster.find_leader()].path / "backup")
-
-
-def prepare_replacement(cluster, db, megabytes):
-    """Lose a follower. Its successor needs a snapshot if the log is shorter than the site."""
-    _fill_cluster(db, megabytes)
-    cluster.kill((cluster.find_leader() + 1) % VOTERS)
-    cluster.add_volume()
-
-    def join():
-        cluster.start_node("--listen", f"127.0.0.1:{free_ports(1)[0]}", "--join", cluster.addresses)
-        wait_for(lambda: "installed a snapshot" in cluster.read_logs()[-1], "a snapshot", FOREVER_SECONDS)
-
-    return join
-
-
 JOBS = {
     "video": prepare_video,
     "images": prepare_images,
     "catalog": prepare_catalog,
     "rebuild": prepare_rebuild,
-    "import": prepare_import,
     "pack": prepare_pack,
-    "backup": prepare_backup,
-    "replacement": prepare_replacement,
 }
