@@ -26,7 +26,6 @@ import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
 from raftstorage.ops import local
-from raftstorage.proto.stores import bucket
 from raftstorage.proto.stores.interface import BACKUP_KEY_VARIABLE
 from raftstorage.proto.transport.tls import TLS_VARIABLE, TOKEN_VARIABLE
 
@@ -124,14 +123,6 @@ def _partition_ports() -> None:
         local._PORTS = ports[number * share : (number + 1) * share]
 
 
-def _partition_uploads() -> None:
-    """Give this process its own names for uploads in TMPDIR.
-
-    Under a mock clock, a cleanup would otherwise take the uploads of other processes for abandoned ones.
-    """
-    bucket._TEMPORARY_PREFIX = f"raftstorage-test-{os.getpid()}-upload-"
-
-
 def _restore_signals() -> None:
     """Handle SIGINT even in a shell's background job, and SIGHUP even under nohup.
 
@@ -166,7 +157,6 @@ def _configure_hypothesis(config: pytest.Config) -> None:
 def pytest_configure(config: pytest.Config) -> None:
     _restore_signals()
     _partition_ports()
-    _partition_uploads()
     plugins = {"tiers": True, "watchdog": True}
     plugins |= {"durations": config.option.record_durations, "quick": config.option.quick}
     for plugin in filter(plugins.get, plugins):

@@ -9,8 +9,6 @@ from typing import Any, NamedTuple, Protocol
 
 #: The environment variable with the path of the key file for encrypted backups.
 BACKUP_KEY_VARIABLE = "RAFTSTORAGE_BACKUP_KEY_FILE"
-#: Partial files of killed runs are deleted at this age. A younger file may belong to a slow run.
-ABANDONED_FILE_SECONDS = 86400.0
 
 
 class StoreError(Exception):

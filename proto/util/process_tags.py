@@ -23,13 +23,24 @@ def make_process_tag() -> str:
 
 def has_exited(tag: str) -> bool:
     """Return whether the process with this tag has exited. False if that is unknown, as for another machine."""
-    scope, _, pid = tag.partition("-")
-    if not make_process_tag().startswith(f"{scope}-"):
-        return False
+    return _is_visible(tag) and not _has_process(tag)
+
+
+def is_running(tag: str) -> bool:
+    """Return whether a process with this tag exists. False if that is unknown, as for another machine."""
+    return _is_visible(tag) and _has_process(tag)
+
+
+def _is_visible(tag: str) -> bool:
+    scope = tag.partition("-")[0]
+    return make_process_tag().startswith(f"{scope}-")
+
+
+def _has_process(tag: str) -> bool:
     try:
-        os.kill(int(pid), 0)
+        os.kill(int(tag.partition("-")[2]), 0)
     except ProcessLookupError:
-        return True
+        return False
     except PermissionError:  # the process belongs to another account
         pass
-    return False
+    return True

@@ -13,7 +13,6 @@ from raftstorage.node.peers import clock
 from raftstorage.node.service import storage
 from raftstorage.node.service.writes import periods
 from raftstorage.ops.backups.job import BackupJob
-from raftstorage.proto.stores import bucket
 
 DAY = 86400
 
@@ -35,8 +34,6 @@ class SimulatedTime:
         # Files have the real time until `date_files`, which a run must not record as the store's clock.
         self.compare_clocks = BackupJob._compare_clocks
         monkeypatch.setattr(BackupJob, "_compare_clocks", lambda self: None)
-        # Temporary files have the real time too, so one database's job would delete another job's upload.
-        monkeypatch.setattr(bucket, "ABANDONED_FILE_SECONDS", float("inf"))
         # These modules bind the clock as a default argument.
         for module in (service, activity, clock, storage):
             for _, cls in inspect.getmembers(module, inspect.isclass):
