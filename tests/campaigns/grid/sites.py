@@ -22,6 +22,7 @@ SMALL_TRANSACTIONS_PER_MEGABYTE = 50
 
 
 def open_file_storage(directory: Path, *, read_only: bool = True) -> FileStorage:
+    directory.mkdir(exist_ok=True)
     return FileStorage(str(directory / "Data.fs"), blob_dir=str(directory / "blobs"), read_only=read_only)
 
 
