@@ -50,7 +50,9 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     group.addoption("--seed", type=int, default=DEFAULT_SEED, help="seed of randomized tests (default: 1)")
     group.addoption("--thorough", action="store_true", help="also run the tests that are too slow for CI")
     group.addoption("--quick", action="store_true", help="leave out slow tests, and most that start nodes")
-    group.addoption("--record-durations", action="store_true", help="write all times to tests/durations.txt")
+    group.addoption(
+        "--record-durations", action="store_true", help="write tests/slow.txt, and all times to build/"
+    )
     group.addoption("--reverse-files", action="store_true", help="run the test files in reverse order")
     group.addoption(
         "--growth-rounds", type=int, default=1, help="rounds of 1 -> 3 -> 5 -> 3 -> 1 nodes (default: 1)"

@@ -63,12 +63,13 @@ def test_a_quick_run_leaves_out_only_what_is_slow_large_or_starts_nodes(tmp_path
     (tmp_path / "conftest.py").write_text(CONFTEST)
     (tmp_path / "test_a.py").write_text(TESTS)
     run_pytest(tmp_path, "-p", "tests.support.durations")
-    assert (tmp_path / durations.RECORD).read_text().splitlines()[2:] == [
-        "  1.0   1 -    test_a.py::test_cheap",
-        "  0.0   1 -    test_a.py::test_failover",
-        "1230.0   1 -    test_a.py::test_nodes",
-        " 20.0   2 slow test_a.py::test_slow",
+    assert (tmp_path / durations.RECORD).read_text().splitlines() == [
+        "1230.0   1 test_a.py::test_nodes",
+        "  20.0   2 test_a.py::test_slow",
+        "   1.0   1 test_a.py::test_cheap",
+        "   0.0   1 test_a.py::test_failover",
     ]
+    assert durations.read_slow_functions(tmp_path) == {"test_a.py::test_slow"}
 
     (tmp_path / "test_a.py").write_text(TESTS + "def test_new(): time.mock_seconds += 1000" + IMPORTING_TESTS)
     (tmp_path / "test_b.py").write_text("import gevent")  # an error in the collection would stop the run

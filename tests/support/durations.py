@@ -1,10 +1,10 @@
-"""The record of every test's time, and the pytest plugin that writes it.
+"""The list of slow tests, and the pytest plugin that writes it together with a record of every test's time.
 
 The record has a line for each test function. Its time is the elapsed time of all its cases with their fixtures, so
 it includes waits and the work of node processes. A shared fixture counts for the tests that set it up and end it.
 
-The record also marks the *slow* functions, which a quick run leaves out. These are the functions without the mark
-`integration` whose cases are the slowest, until they make up SLOW_SHARE of the time of all such tests. A share,
+A quick run leaves out the *slow* functions. These are the functions without the mark `integration`
+whose cases are the slowest, until they make up SLOW_SHARE of the time of all such tests. A share,
 unlike a limit in seconds, selects the same tests on a fast and on a slow machine. This choice uses CPU times,
 which depend little on the machine's load.
 """
@@ -18,13 +18,9 @@ from pathlib import Path
 
 import pytest
 
-RECORD = Path("tests", "durations.txt")
+SLOW_LIST, RECORD = Path("tests", "slow.txt"), Path("build", "durations.txt")
 SLOW_SHARE = 0.7
-_SLOW = "slow"
-_HEADER = f"""\
-# The time of every test. `tests/run --record-durations` writes this file.
-# Elapsed seconds of all cases, number of cases, "{_SLOW}" if that keeps it out of a quick run, test function
-"""
+_HEADER = "# The tests that a quick run leaves out. `tests/run --record-durations` writes this file.\n"
 
 
 def get_function(test_id: str) -> str:
@@ -33,8 +29,7 @@ def get_function(test_id: str) -> str:
 
 
 def read_slow_functions(root: Path) -> set[str]:
-    rows = (line.split() for line in (root / RECORD).read_text().splitlines() if line and not line.startswith("#"))
-    return {function for _, _, mark, function in rows if mark == _SLOW}
+    return {line for line in (root / SLOW_LIST).read_text().splitlines() if not line.startswith("#")}
 
 
 def _group_by_function(seconds_by_test: Mapping[str, float]) -> dict[str, list[float]]:
@@ -56,16 +51,15 @@ def _choose_slow_functions(cpu_seconds: Mapping[str, float]) -> set[str]:
 
 
 def write_record(root: Path, elapsed_seconds: Mapping[str, float], cpu_seconds: Mapping[str, float]) -> None:
-    """Write all functions, sorted by name so that a new record differs little from the previous one.
+    """Write the slow functions, and the seconds and the number of cases of all functions, slowest first.
 
     Both mappings have test ids as keys. `cpu_seconds` has only the tests without the mark `integration`.
     """
-    slow = _choose_slow_functions(cpu_seconds)
-    lines = (
-        f"{sum(cases):5.1f} {len(cases):3} {_SLOW if function in slow else '-':4} {function}\n"
-        for function, cases in sorted(_group_by_function(elapsed_seconds).items())
-    )
-    (root / RECORD).write_text(_HEADER + "".join(lines))
+    slow = sorted(_choose_slow_functions(cpu_seconds))
+    (root / SLOW_LIST).write_text(_HEADER + "".join(f"{function}\n" for function in slow))
+    functions = sorted(_group_by_function(elapsed_seconds).items(), key=lambda item: -sum(item[1]))
+    (root / RECORD).parent.mkdir(exist_ok=True)
+    (root / RECORD).write_text("".join(f"{sum(cases):6.1f} {len(cases):3} {name}\n" for name, cases in functions))
 
 
 class Recorder:
@@ -103,7 +97,7 @@ def pytest_configure(config: pytest.Config) -> None:
     option = config.option
     if option.file_or_dir or option.keyword or option.quick or option.thorough:
         raise pytest.UsageError(
-            f"--record-durations replaces {RECORD}, so it needs the usual set of tests. "
+            f"--record-durations replaces {SLOW_LIST}, so it needs the usual set of tests. "
             "Omit paths, -k, --quick and --thorough"
         )
     config.pluginmanager.register(Recorder())

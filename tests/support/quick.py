@@ -1,7 +1,7 @@
 """A pytest plugin for `--quick`, which chooses the tests of `tests/run --quick`.
 
 A quick run has the tests with the mark `quick`, and all tests without the mark `integration` that
-tests/durations.txt does not list as slow. It skips a test that imports one of LARGE_MODULES.
+tests/slow.txt does not list. It skips a test that imports one of LARGE_MODULES.
 """
 
 from __future__ import annotations
