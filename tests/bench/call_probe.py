@@ -11,10 +11,12 @@ from collections import Counter
 from types import CodeType, FrameType
 
 _calls: Counter[CodeType] = Counter()
+_modules: dict[CodeType, str] = {}
 
 
 def _count(frame: FrameType, event: str, argument: object) -> None:
     if event == "call":
+        _modules[frame.f_code] = frame.f_globals.get("__name__", "")
         _calls[frame.f_code] += 1
 
 
@@ -24,12 +26,12 @@ def begin() -> None:
 
 
 def found() -> dict[str, int]:
-    """Return the calls so far, keyed by "file:function".
+    """Return the calls so far, keyed by "module:function".
 
     The calls of this thread count from the first report on, because counting would make its imports very slow.
     """
     sys.setprofile(_count)
     calls: Counter[str] = Counter()
     for code, times in dict.copy(_calls).items():  # copy atomically: other threads keep counting
-        calls[f"{code.co_filename}:{code.co_qualname}"] += times
+        calls[f"{_modules[code]}:{code.co_qualname}"] += times
     return dict(calls)

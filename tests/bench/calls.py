@@ -20,7 +20,7 @@ from raftstorage.ops.bench.zeo import zeo_server
 
 from tests.bench.harness import run
 from tests.bench.probe_runner import ProbedCluster
-from tests.bench.program import ROOT, Program
+from tests.bench.program import Program
 from tests.support.polling import wait_for
 
 #: The maximum number of calls per operation in each process, with uvloop.
@@ -38,7 +38,7 @@ TICKS = {"tick_ms": 500, "election_ticks": 3}
 
 
 class Calls(NamedTuple):
-    """The calls of one operation, keyed by "file:function"."""
+    """The calls of one operation, keyed by "module:function"."""
 
     by_function: dict[str, float]
 
@@ -50,9 +50,9 @@ class Calls(NamedTuple):
         """Return RaftStorage's files that are called in at least half of the operations, with their functions."""
         found: defaultdict[str, dict[str, float]] = defaultdict(dict)
         for name, calls in self.by_function.items():
-            file, _, function = name.rpartition(":")
-            if "/raftstorage/" in file:
-                found[file.rpartition("/raftstorage/")[2]][function] = calls
+            module, _, function = name.rpartition(":")
+            if module.startswith("raftstorage."):
+                found[module.removeprefix("raftstorage.")][function] = calls
         often = {file: calls for file, calls in found.items() if sum(calls.values()) >= 0.5}
         return dict(sorted(often.items(), key=lambda item: -sum(item[1].values())))
 
@@ -156,7 +156,7 @@ def main(count: int = 200, functions: int = 0, files: bool = False, only: str = 
             most_called = ", ".join(f"{each} {times:.1f}" for each, times in Counter(ours).most_common())
             print(f"{sum(ours.values()):12.1f}  {file}: {most_called}")
         for function, times in Counter(calls.by_function).most_common(functions):
-            print(f"{times:12.2f}  {function.replace(str(ROOT), '')}")
+            print(f"{times:12.2f}  {function}")
 
 
 if __name__ == "__main__":

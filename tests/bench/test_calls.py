@@ -17,6 +17,7 @@ def test_commits_and_loads_stay_within_call_budgets() -> None:
     for _ in range(ROUNDS):
         for name, calls in (measure_cluster(COUNT) | measure_embedded(COUNT)).items():
             found[name] = min(calls.total, found.get(name, calls.total))
+            assert calls.files(), f"no call of {name!r} was attributed to our modules"
         assert found.keys() == BUDGETS.keys()
         assert min(found.values()) > 10, "almost no calls were counted"
         over = {name: calls for name, calls in found.items() if calls > TOLERANCE * BUDGETS[name]}

@@ -23,13 +23,16 @@ from raftstorage.proto.util import threads
 
 if "asyncio" in sys.argv:
     sys.modules["uvloop"] = None
-FILES = (str(Path(threads.__file__).parents[2]), "/concurrent/futures/", "importlib._bootstrap")
+WATCHED = ("raftstorage.", "concurrent.futures.", "importlib._bootstrap")
+
+def find_caller(frame):
+    while frame.f_back and frame.f_globals["__name__"] == "threading":
+        frame = frame.f_back
+    return frame.f_globals["__name__"]
 
 def acquire(lock, *args, acquire=gevent.thread.LockType.acquire, **more):
-    if threads.is_native_thread():
-        stack = [each for each in traceback.extract_stack()[:-1] if not each.filename.endswith("threading.py")]
-        if any(name in stack[-1].filename for name in FILES):
-            print(stack)
+    if threads.is_native_thread() and find_caller(sys._getframe(1)).startswith(WATCHED):
+        print(traceback.extract_stack())
     return acquire(lock, *args, **more)
 
 gevent.thread.LockType.acquire = acquire
@@ -116,6 +119,12 @@ def test_no_native_thread_takes_a_gevent_lock(
     command = [sys.executable, "-c", WATCH + script, db_address, str(disk_directory / "blobs"), loop]
     done = subprocess.run(command, capture_output=True, text=True, timeout=100)
     assert (done.returncode, done.stdout) == (0, expected), done.stderr
+
+
+def test_the_watch_reports_a_lock_that_one_of_our_modules_takes() -> None:
+    script = "import threading; threads.start_thread(threading.Lock().acquire, 'worker').join(60)"
+    done = subprocess.run([sys.executable, "-c", WATCH + script], capture_output=True, text=True, timeout=100)
+    assert "threads.py" in done.stdout, done.stderr
 
 
 @pytest.mark.parametrize("credentials", ["encrypted key", "token in UTF-16"])

@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import json
 import traceback
-from pathlib import Path
 from typing import TYPE_CHECKING
+
+from raftstorage.node import integrity, snapshots
+from raftstorage.node.service import reads
 
 from tests.simulation.corruption.store import BLOCK, BLOCK_ERROR, CorruptibleStore, Defect
 from tests.simulation.snapshots import DIRECTORY
@@ -16,7 +18,7 @@ if TYPE_CHECKING:
 
 RECORD, KEPT = DIRECTORY / "integrity.json", DIRECTORY / "before-corrupt-snapshot"
 #: Corrupt data that these packages meet must not stop the node.
-CONTAINING_PACKAGES = ("node/service/reads/", "node/integrity/", "node/snapshots/")
+CONTAINING_PACKAGES = tuple(f"{package.__name__}." for package in (reads, integrity, snapshots))
 
 
 class IntegrityOracle:
@@ -46,8 +48,7 @@ class IntegrityOracle:
 
     def check_fatal_error(self, error: BaseException) -> None:
         for frame, _ in traceback.walk_tb(error.__traceback__):
-            path = Path(frame.f_code.co_filename).as_posix()
-            if any(package in path for package in CONTAINING_PACKAGES):
+            if frame.f_globals["__name__"].startswith(CONTAINING_PACKAGES):
                 raise Violation(f"{self._node.name} stops for corrupt data in {frame.f_code.co_name}: {error}")
 
     def check(self) -> None:

@@ -17,7 +17,6 @@ from shlex import quote
 from typing import Any
 
 import grpc
-import raftstorage
 
 from tests.support.helm.charts import ROOT
 
@@ -46,8 +45,8 @@ class Machine:
         self._secrets = secrets
         self._root = directory / "root"
         self._root.mkdir()
-        for base_dir in raftstorage.__path__:  # precompile as the image does, because the root is read-only later
-            compileall.compile_dir(base_dir, quiet=2)
+        for package in ("client", "node", "ops", "proto"):  # as in the image, whose root is read-only too
+            compileall.compile_dir(ROOT / package, quiet=2)
 
     def run(
         self,

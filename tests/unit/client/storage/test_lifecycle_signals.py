@@ -28,12 +28,16 @@ faulthandler.dump_traceback_later(50, exit=True)
 
 class Closed(BaseException): ...
 
+traced = set()
+
 def commit(place, closed_at):
     lines = 0
     def trace(frame, event, _):
         nonlocal lines
-        if not any(part in frame.f_code.co_filename for part in ("raftstorage", "threading", "concurrent")):
+        package = frame.f_globals.get("__name__", "").partition(".")[0]
+        if package not in ("raftstorage", "threading", "concurrent"):
             return None
+        traced.add(package)
         # A handler runs behind a call. There is none where a `with` is left, or a `try` or a `finally` begins.
         above, text = (getline(frame.f_code.co_filename, frame.f_lineno - up).lstrip() for up in (1, 0))
         if event == "line" and not (text.startswith(("with ", "try:")) or above.startswith("finally:")):
@@ -64,6 +68,7 @@ place, first, step = sys.argv[1], int(sys.argv[2]), int(sys.argv[3])
 at = first
 while commit(place, at) == at:
     at += step
+assert "raftstorage" in traced
 print(at)
 """
 

@@ -100,7 +100,7 @@ def hit(frame, event, called):
     global left
     if event == "c_return" and called.__name__ == "__enter__":
         return  # Python 3.14 reports this call, but no code can handle an exception before the block begins
-    if event in ("call", "c_return") and "raftstorage" in frame.f_code.co_filename:
+    if event in ("call", "c_return") and frame.f_globals.get("__name__", "").startswith("raftstorage."):
         left -= 1
         if not left:
             raise Hit
@@ -193,7 +193,7 @@ class OtherResource:
 def hit(frame, event, _):
     global left, is_finishing
     is_finishing = is_finishing or frame.f_code.co_name == "tpc_finish"
-    if is_finishing and event == "call" and "/node/" in frame.f_code.co_filename:
+    if is_finishing and event == "call" and frame.f_globals.get("__name__", "").startswith("raftstorage.node."):
         left -= 1
         if not left:
             raise Hit

@@ -8,6 +8,7 @@ import logging
 import socket
 import tracemalloc
 from contextlib import closing, suppress
+from importlib import import_module
 from random import Random
 from unittest.mock import Mock
 
@@ -23,6 +24,7 @@ pytestmark = pytest.mark.integration
 
 #: Allows for caches and for the node's own activity.
 MAX_GROWTH_BYTES = 64 << 10
+TRACED_PACKAGES = ("raftstorage.proto", "raftstorage.node", "hpack")
 PATHS = ["Admin/Identify", "Admin/Members", "Admin/Verify", "Storage/Session", "Storage/Calls", "Peers/Exchange"]
 ODD_VALUES = ["", "0", "-1", "99999999H", "1n", "٣S", "\0", "\r\n", "é" * 200, "/", "%", "x" * 20_000]
 ODD_NAMES = [":path", ":status", ":", "", "grpc-timeout", "grpc-encoding", "authorization", "raftstorage-session"]
@@ -115,12 +117,13 @@ def test_broken_frames_and_headers_neither_stop_a_node_nor_make_it_grow(connecti
             assert [each.getMessage() for each in caplog.records if each.levelno >= logging.ERROR] == []
             caplog.clear()
             gc.collect()
-            own = [tracemalloc.Filter(True, pattern) for pattern in ("*/proto/*", "*/node/*", "*/hpack/*")]
+            own = [tracemalloc.Filter(True, f"{import_module(name).__path__[0]}/*") for name in TRACED_PACKAGES]
             return sum(each.size for each in tracemalloc.take_snapshot().filter_traces(own).traces)
 
         tracemalloc.start()
         try:
             before = fuzz(50)
+            assert before, "no allocation was attributed to these packages"
             assert fuzz(connections) - before < MAX_GROWTH_BYTES
         finally:
             tracemalloc.stop()
