@@ -1,4 +1,4 @@
-"""After `pip install .`, a configuration file and a URI open a storage without this checkout."""
+"""After `pip install .`, the wheel opens a storage without this checkout, and has the types for a user's mypy."""
 
 from __future__ import annotations
 
@@ -8,8 +8,12 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
+from tests.e2e.compatibility.typed_programs import LIBRARY, SHOP
+
 ROOT = Path(__file__).parents[3]
-SOURCES = ("pyproject.toml", "README.md", "LICENSE", "proto", "node", "client", "ops", "stubs")
+SOURCES = ("pyproject.toml", "README.md", "LICENSE", "proto", "node", "client", "ops", "stubs", ".typing")
 
 SCRIPT = """
 import sys
@@ -43,12 +47,15 @@ print("opened")
 """
 
 
-def test_plain_install_is_complete(tmp_path: Path) -> None:
-    source, install_dir = tmp_path / "source", tmp_path / "place"
-    source.mkdir()
+@pytest.fixture(scope="module")
+def install_dir(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """The directory into which pip has installed the wheel that it built."""
+    source, install_dir = tmp_path_factory.mktemp("source"), tmp_path_factory.mktemp("installed")
     for name in SOURCES:
         if (ROOT / name).is_dir():
-            shutil.copytree(ROOT / name, source / name, ignore=shutil.ignore_patterns("__pycache__"))
+            shutil.copytree(
+                ROOT / name, source / name, symlinks=True, ignore=shutil.ignore_patterns("__pycache__")
+            )
         else:
             shutil.copy(ROOT / name, source / name)
     done = subprocess.run(
@@ -58,6 +65,10 @@ def test_plain_install_is_complete(tmp_path: Path) -> None:
         timeout=240,
     )
     assert done.returncode == 0, done.stderr
+    return install_dir
+
+
+def test_plain_install_is_complete(install_dir: Path, tmp_path: Path) -> None:
     done = subprocess.run(
         [sys.executable, "-W", "ignore", "-c", SCRIPT, str(install_dir)],
         capture_output=True,
@@ -69,3 +80,41 @@ def test_plain_install_is_complete(tmp_path: Path) -> None:
     assert done.returncode == 0, done.stderr
     assert done.stdout.strip() == "opened"
     assert [path.name for path in (install_dir / "raftstorage").glob("*.py")] == ["__main__.py"]
+    assert [path.name for path in install_dir.rglob("cli.py")] == ["cli.py"], "the links have added no copy"
+
+
+def run_mypy(install_dir: Path, name: str, program: str) -> str:
+    """Return mypy's output. It finds the installation through PYTHONPATH, and cannot follow the editable hook."""
+    (project := install_dir.with_name("project")).mkdir(exist_ok=True)  # the tests share its cache
+    (project / name).write_text(program)
+    command = [sys.executable, "-m", "mypy", "--strict", "--no-error-summary", name]
+    environment = os.environ | {"PYTHONPATH": str(install_dir)}
+    return subprocess.run(command, cwd=project, env=environment, capture_output=True, text=True).stdout
+
+
+def test_a_misspelt_attribute_and_a_wrong_key_are_found_and_nothing_else(install_dir: Path) -> None:
+    output = run_mypy(install_dir, "shop.py", SHOP)
+    errors = [line.partition("error: ")[2] for line in output.splitlines() if "error: " in line]
+    assert [error.rpartition("[")[2] for error in errors] == [
+        "attr-defined]", "index]", "arg-type]", "arg-type]", "typeddict-item]"
+    ], output  # fmt: skip
+    assert '"Car" has no attribute "nmae"' in errors[0]
+
+
+def test_member_type_is_inferred(install_dir: Path) -> None:
+    output = run_mypy(install_dir, "library.py", LIBRARY)
+    messages = [line.split(": ", 2)[2].partition(";")[0] for line in output.replace("builtins.", "").splitlines()]
+    assert messages == [
+        'Revealed type is "library.Book | None"',
+        'Revealed type is "library.Book"',
+        'Revealed type is "library.Book"',
+        'Revealed type is "list[library.Book]"',
+        'Revealed type is "str | None"',
+        'Revealed type is "dict[Any, int]"',
+        'Revealed type is "list[dict[str, Any]]"',
+        'Revealed type is "int"',
+        'Revealed type is "library.Book | None"',
+        'Revealed type is "list[library.Book]"',
+        'Revealed type is "list[Any]"',
+        '"Book" has no attribute "tilte"',
+    ], output
