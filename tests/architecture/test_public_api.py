@@ -1,4 +1,4 @@
-"""The public API is exactly what `public_api.txt` lists, and includes everything that a release has offered.
+"""The public API is exactly what `public_api.txt` lists.
 
 A listed name is a promise. Give new plumbing a leading underscore instead of adding it to the list.
 """
@@ -7,28 +7,15 @@ from __future__ import annotations
 
 import ast
 import inspect
-import json
 import textwrap
 from importlib import import_module
 from pathlib import Path
 
 import pytest
 
+from tests.released.names import MODULES
+
 HERE = Path(__file__).parent
-RELEASES = sorted((HERE.parent / "released").glob("*/public.json"))
-#: The public modules, and their public names. None stands for the module's `__all__`.
-MODULES = {
-    "raftstorage.client": None,
-    "raftstorage.client.collections": None,
-    "raftstorage.client.config.section": ["RaftStorageSection"],
-    "raftstorage.client.config.uri": ["resolve_cluster", "resolve_embedded"],
-    "raftstorage.client.wsgi": ["make_filter"],
-    "raftstorage.node": None,
-    "raftstorage.node.node": ["Node"],
-    "raftstorage.node.options": ["NodeOptions"],
-    "raftstorage.ops.cli": ["app"],
-    "raftstorage.ops.local": ["ClusterError", "LocalCluster"],
-}
 #: Modules that pickles in users' databases name, with a name that each must keep.
 STORED = {
     "raftstorage.client.collections.collection": "Collection",
@@ -66,20 +53,6 @@ def list_public_names() -> set[str]:
 
 def test_public_names_are_the_listed_ones() -> None:
     assert list_public_names() == set((HERE / "public_api.txt").read_text().split())
-
-
-@pytest.mark.parametrize("release", RELEASES, ids=lambda path: path.parent.name)
-def test_released_names_still_exist(release: Path) -> None:
-    names = [row.removeprefix("name ") for row in json.loads(release.read_text()) if row.startswith("name ")]
-    missing = []
-    for name in names:
-        path = max((each for each in MODULES if name.startswith(f"{each}.")), key=len)
-        owner, _, member = name.removeprefix(f"{path}.").partition(".")
-        value = getattr(import_module(path), owner, None)
-        if value is None or (member and member not in dir(value)):
-            missing.append(name)
-    assert names
-    assert missing == []
 
 
 @pytest.mark.parametrize(("path", "name"), STORED.items())

@@ -9,9 +9,8 @@ import subprocess
 from datetime import date
 from decimal import Decimal
 from functools import partial
-from hashlib import sha256
 from pathlib import Path
-from typing import Any
+from pkgutil import iter_modules
 
 import pytest
 import ZODB
@@ -19,9 +18,9 @@ from raftstorage import client
 from raftstorage.client import ClientStorage
 from raftstorage.client.collections import Collection, auto, between, nocase, starts_with
 from raftstorage.ops.local import LocalCluster
-from ZODB.blob import is_blob_record
 
 from tests.campaigns.upgrades.campaign import Plan, run
+from tests.released.samples import list_contents
 from tests.support.commands import ForkedCluster
 from tests.support.membership import SECONDS, eventually, raftstorage, wait_until_settled
 from tests.support.released import DATA, OLDEST, PREVIOUS, Release, releases, software, unpack
@@ -46,25 +45,9 @@ db.close()
 """
 
 
-def contents(storage: ClientStorage) -> list[list[Any]]:
-    """Return all transactions in the format of the samples' JSON files."""
-    found = []
-    for transaction in storage.iterator():
-        records = []
-        for record in transaction:
-            row = [record.oid.hex(), None if record.data is None else sha256(record.data).hexdigest()]
-            if record.data is not None and is_blob_record(record.data):
-                row.append(sha256(Path(storage.loadBlob(record.oid, record.tid)).read_bytes()).hexdigest())
-            records.append(row)
-        extension = {str(key): str(value) for key, value in transaction.extension.items()}
-        texts = [transaction.user.decode(), transaction.description.decode()]
-        found.append([transaction.tid.hex(), *texts, extension, sorted(records)])
-    return found
-
-
 def check(release: str, name: str, storage: ClientStorage) -> None:
     """Check that the storage matches the sample's JSON file, and accepts a commit."""
-    assert contents(storage) == json.loads((DATA / release / f"{name}.json").read_text())
+    assert list_contents(storage) == json.loads((DATA / release / f"{name}.json").read_text())
     db = ZODB.DB(storage)
     with db.transaction() as connection:
         connection.root()["new"] = name
@@ -342,3 +325,24 @@ def test_an_old_client_cannot_change_members_of_nocase_or_composite_indexes(tmp_
             for name in declarations:
                 assert connection.root[name].check() == []
             assert connection.root["books"].add(library.Book()).isbn not in (None, 1, 1000)
+
+
+#: Prints the file of each module that can be found.
+LOCATOR = """
+import importlib.util, sys
+for name in sys.argv[1:]:
+    if (spec := importlib.util.find_spec(name)) and spec.origin:
+        print(spec.origin)
+"""
+
+
+@pytest.mark.parametrize("release", [OLDEST, PREVIOUS])
+def test_an_earlier_release_imports_no_file_of_this_checkout(release):
+    old = software(release)
+    packages = [importlib.import_module(f"raftstorage.{name}") for name in ("client", "node", "ops", "proto")]
+    modules = [
+        each.name for package in packages for each in iter_modules(package.__path__, f"{package.__name__}.")
+    ]
+    command = [old.python, "-c", LOCATOR, "raftstorage.__main__", *modules]
+    files = subprocess.check_output(command, env=old.add_to_environment(), text=True).splitlines()
+    assert files and [file for file in files if not file.startswith(old.path)] == []
