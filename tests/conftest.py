@@ -53,6 +53,7 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     group.addoption(
         "--record-durations", action="store_true", help="write tests/slow.txt, and all times to build/"
     )
+    group.addoption("--mutants", action="store_true", help="only search for seeds that catch the mutants")
     group.addoption("--reverse-files", action="store_true", help="run the test files in reverse order")
     group.addoption(
         "--growth-rounds", type=int, default=1, help="rounds of 1 -> 3 -> 5 -> 3 -> 1 nodes (default: 1)"
@@ -159,7 +160,7 @@ def _configure_hypothesis(config: pytest.Config) -> None:
 def pytest_configure(config: pytest.Config) -> None:
     _restore_signals()
     _partition_ports()
-    plugins = {"tiers": True, "watchdog": True}
+    plugins = {"seeds": True, "tiers": True, "watchdog": True}
     plugins |= {"durations": config.option.record_durations, "quick": config.option.quick}
     for plugin in filter(plugins.get, plugins):
         config.pluginmanager.import_plugin(f"tests.support.{plugin}")

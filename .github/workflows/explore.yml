@@ -41,6 +41,19 @@ jobs:
             .venv/bin/python -m "tests.simulation.$name" --seeds 100 --from "$SEED"
           done
 
+  mutants:  # fails only for a mutant that no seed catches
+    runs-on: ubuntu-24.04
+    timeout-minutes: 240
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - name: Search for a seed that catches each mutant
+        run: |
+          python3 -m venv .venv
+          .venv/bin/pip install -q -e ".[test]"
+          .venv/bin/pytest -q --mutants -n auto
+
   plone-recovery:
     runs-on: ubuntu-24.04
     timeout-minutes: 90

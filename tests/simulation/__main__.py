@@ -4,13 +4,11 @@ pass.
 
 from __future__ import annotations
 
-import json
 import os
 import time
 from collections import Counter
 from collections.abc import Sequence
 from contextlib import nullcontext, suppress
-from itertools import chain
 from typing import Annotated
 
 import typer
@@ -27,7 +25,7 @@ from tests.simulation.evidence import EVIDENCE_SCENARIO
 from tests.simulation.faults import KINDS, SCENARIOS
 from tests.simulation.hosting import DATABASES_SCENARIO, FLOOD_SCENARIO
 from tests.simulation.merges import MERGE_SCENARIO
-from tests.simulation.mutants.catalog import BY_NAME, CAUGHT, CAUGHT_FILE, FOCUS, MUTANTS
+from tests.simulation.mutants.catalog import BY_NAME
 from tests.simulation.replacement import REPLACEMENT_SCENARIO
 from tests.simulation.restores import RESTORE_SCENARIO
 from tests.simulation.reverts import REVERT_SCENARIO
@@ -45,10 +43,6 @@ def main(
     jobs: Annotated[int, typer.Option(min=1, help="Number of worker processes.")] = os.cpu_count() or 1,
     stop_after: Annotated[int, typer.Option(min=1, help="Stop after this many seeds have failed.")] = 3,
     mutant: Annotated[str, typer.Option(help="Apply this mutant (a deliberate bug); the run should fail.")] = "",
-    mutants: Annotated[bool, typer.Option(help="Report the first seed that catches each mutant.")] = False,
-    remember: Annotated[
-        bool, typer.Option(help="With --mutants: replace missing and stale seeds in the tests' record.")
-    ] = False,
     only: Annotated[
         list[str] | None, typer.Option(help="Inject only this kind of fault; may be repeated.")
     ] = None,
@@ -84,34 +78,12 @@ def main(
         raise typer.BadParameter(f"choose from: {', '.join(kinds)}", param_hint="--only")
     numbers = range(start, start + seeds)
     only = only or []
-    if mutants:
-        raise typer.Exit(not _run_all_mutants(numbers, jobs, remember))
     with BY_NAME[mutant]() if mutant else nullcontext():
         if trace:
             held = not [seed for seed in numbers if _run_with_trace(seed, only)]
         else:
             held = _run(numbers, jobs, stop_after, mutant, only)
     raise typer.Exit(not held)
-
-
-def _run_all_mutants(numbers: range, jobs: int, remember: bool) -> bool:
-    """Print a Markdown table of the mutants, and return whether all were caught."""
-    found: dict[str, int] = {}
-    console.out("| mutant | faults | caught by seed | failure |\n|---|---|--:|---|", highlight=False)
-    with Campaign(jobs) as campaign:
-        for name in (mutant.__name__ for mutant in MUTANTS):
-            only = FOCUS.get(name, ())
-            recorded = [CAUGHT[name]] if remember and name in CAUGHT else []
-            results = chain(campaign.run(recorded, name, only), campaign.run(numbers, name, only))
-            caught = next(((seed, result.failure) for seed, result in results if result.failure), None)
-            if caught is not None:
-                found[name] = caught[0]
-            seed, failure = caught or ("-", "**not caught**")
-            what = " ".join(name.split("_"))
-            console.out(f"| {what} | {', '.join(only) or 'all'} | {seed} | {failure[:70]} |", highlight=False)
-    if remember:
-        CAUGHT_FILE.write_text(json.dumps(found, indent=1, sort_keys=True) + "\n")
-    return len(found) == len(MUTANTS)
 
 
 def _run_with_trace(seed: int, only: Sequence[str]) -> bool:

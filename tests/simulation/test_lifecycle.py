@@ -10,9 +10,9 @@ import pytest
 
 from tests.simulation import copies
 from tests.simulation.lifecycle.scenario import run_one
-from tests.simulation.mutants.lifecycle import CAUGHT
+from tests.simulation.mutants.lifecycle import MESSAGES
 from tests.simulation.sites.scenario import Outcome
-from tests.support.seeds import check_recorded_seed
+from tests.support.seeds import FindSeed
 
 SEED_COUNT = 20
 #: Seeds in which a copy must continue although a recovery has changed the timeline id of its source.
@@ -51,11 +51,9 @@ def test_copies_are_true_or_refuse(run: Run) -> None:
     assert run(0) == outcomes[0], "runs must be repeatable"
 
 
-@pytest.mark.timeout(600)
-@pytest.mark.parametrize("name", CAUGHT)
-def test_every_mutant_is_caught(run: Run, name: str) -> None:
-    known_seed, message = CAUGHT[name]
-    check_recorded_seed(known_seed, lambda seed: message in run(seed, name).failure, SEEDS)
+@pytest.mark.parametrize("name", MESSAGES)
+def test_every_mutant_is_caught(find_seed: FindSeed, run: Run, name: str) -> None:
+    find_seed(lambda seed: MESSAGES[name] in run(seed, name).failure, SEEDS)
 
 
 def test_no_pipelined_copy_skips_a_transaction(run: Run) -> None:
@@ -67,5 +65,5 @@ def test_no_pipelined_copy_skips_a_transaction(run: Run) -> None:
 
 
 @pytest.mark.parametrize("name", copies.MUTANTS)
-def test_a_skipped_transaction_is_caught(run: Run, name: str) -> None:
-    check_recorded_seed(0, lambda seed: "has skipped" in run(seed, name, simulator=copies.run_one).failure, SEEDS)
+def test_a_skipped_transaction_is_caught(find_seed: FindSeed, run: Run, name: str) -> None:
+    find_seed(lambda seed: "has skipped" in run(seed, name, simulator=copies.run_one).failure, SEEDS)

@@ -3,31 +3,53 @@
 from __future__ import annotations
 
 import itertools
+import subprocess
+import sys
 from unittest.mock import Mock
 
 import pytest
 
-from tests.simulation.campaign import run_seeds
-from tests.simulation.mutants.catalog import BY_NAME, CAUGHT, FOCUS, MUTANTS
+from tests.simulation import copies
+from tests.simulation.campaign import Campaign, run_seeds
+from tests.simulation.mutants import bootstrap, lifecycle, raft, raft_changes, sharing, sites, tier
+from tests.simulation.mutants.catalog import BY_NAME, FOCUS, MUTANTS
 from tests.simulation.network import NetworkConditions
 from tests.simulation.shrink import describe_run, failure_kind, shrink
 from tests.simulation.simulation import Plan, Result
+from tests.support.released import ROOT
+from tests.support.seeds import FindSeed
+
+#: Every mutant must be caught within this number of seeds.
+SEEDS = 1000
+#: The mutants of all simulators, and of the Raft core's random runs.
+ALL_MUTANTS = [
+    *BY_NAME.values(),
+    *bootstrap.BY_NAME.values(),
+    *copies.MUTANTS.values(),
+    *lifecycle.BY_NAME.values(),
+    *raft.MUTANTS,
+    *raft_changes.CHANGE_MUTANTS,
+    *sharing.MUTANTS.values(),
+    *sites.BY_NAME.values(),
+    *sites.MANY_SITES_MUTANTS.values(),
+    *tier.BY_NAME.values(),
+]
 
 
-def caught(name: str) -> tuple[int, str]:
-    """Return the recorded seed that catches the mutant, and the failure message."""
-    if (seed := CAUGHT.get(name)) is not None:
-        ((_, result),) = run_seeds([seed], name, FOCUS.get(name, ()))
-        if result.failure:
-            return seed, result.failure
-    problem = "has no recorded seed" if seed is None else f"is no longer caught by seed {seed}"
-    pytest.fail(f"{name} {problem}. To record a new seed, run `python -m tests.simulation --mutants --remember`")
+def test_every_mutant_applies() -> None:
+    """A mutant fails to apply if the code that it replaces was renamed, moved or edited.
+
+    This runs in a new process, because a mutant changes modules that the threads of other tests may use.
+    """
+    program = f"from {__name__} import ALL_MUTANTS\nfor mutant in ALL_MUTANTS:\n    with mutant(): pass"
+    done = subprocess.run([sys.executable, "-c", program], cwd=ROOT, capture_output=True, text=True)
+    assert done.returncode == 0, done.stderr
 
 
-@pytest.mark.timeout(600)
 @pytest.mark.parametrize("name", [mutant.__name__ for mutant in MUTANTS])
-def test_every_mutant_is_caught(name: str) -> None:
-    caught(name)
+def test_every_mutant_is_caught(find_seed: FindSeed, name: str) -> None:
+    with Campaign(1) as campaign:
+        find_seed(lambda seed: next(campaign.run([seed], name, FOCUS.get(name, ())))[1].failure, SEEDS)
 
 
 @pytest.mark.parametrize(
@@ -38,7 +60,8 @@ def test_every_mutant_is_caught(name: str) -> None:
     ],
 )
 def test_a_failure_is_shrunk_and_described(name: str) -> None:
-    seed, failure = caught(name)
+    results = (run_seeds([seed], name)[0] for seed in range(SEEDS))
+    seed, failure = next((seed, result.failure) for seed, result in results if result.failure)
     with BY_NAME[name]():
         plan = Plan.draw(seed)
         small = shrink(plan, failure)

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from tests.simulation.mutants.bootstrap import CAUGHT, MUTANTS
+from tests.simulation.mutants.bootstrap import MUTANTS
 from tests.simulation.releases import run_one
-from tests.support.seeds import check_recorded_seed
+from tests.support.seeds import FindSeed
 
 SEED_COUNT = 15
 #: Every mutant must be caught within this number of seeds.
@@ -23,10 +23,9 @@ def test_releases_keep_what_they_committed() -> None:
     assert sum(each.entries for each in outcomes.values()) > 20 * SEED_COUNT
 
 
-@pytest.mark.timeout(600)
 @pytest.mark.parametrize("name", MUTANTS)
-def test_every_mutant_is_caught(name: str) -> None:
-    check_recorded_seed(CAUGHT.get(name), lambda seed: run_one(seed, name).failure, SEEDS)
+def test_every_mutant_is_caught(find_seed: FindSeed, name: str) -> None:
+    find_seed(lambda seed: run_one(seed, name).failure, SEEDS)
 
 
 def test_runs_are_deterministic() -> None:

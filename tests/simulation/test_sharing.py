@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from tests.simulation.mutants.sharing import CAUGHT, MUTANTS
+from tests.simulation.mutants.sharing import MUTANTS
 from tests.simulation.sharing import run_one
-from tests.support.seeds import check_recorded_seed
+from tests.support.seeds import FindSeed
 
 SEED_COUNT = 15
 #: Every mutant must be caught within this number of seeds.
@@ -21,10 +21,9 @@ def test_processes_that_share_a_directory_make_progress_and_lose_nothing() -> No
     assert sum(each.commits for each in outcomes.values()) > 50 * SEED_COUNT
 
 
-@pytest.mark.timeout(600)
 @pytest.mark.parametrize("name", MUTANTS)
-def test_every_mutant_is_caught(name: str) -> None:
-    check_recorded_seed(CAUGHT.get(name), lambda seed: run_one(seed, name).failure, SEEDS)
+def test_every_mutant_is_caught(find_seed: FindSeed, name: str) -> None:
+    find_seed(lambda seed: run_one(seed, name).failure, SEEDS)
 
 
 def test_runs_are_deterministic() -> None:

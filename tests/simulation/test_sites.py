@@ -10,11 +10,11 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from tests.simulation.mutants.sites import BY_NAME, CAUGHT, MANY_SITES_MUTANTS, MISSED_PACK_MUTANT
+from tests.simulation.mutants.sites import BY_NAME, MANY_SITES_MUTANTS, MISSED_PACK_MUTANT
 from tests.simulation.sites.many_sites import run_many_sites
 from tests.simulation.sites.scenario import Outcome
 from tests.simulation.sites.two_sites import run_missed_pack, run_one
-from tests.support.seeds import check_recorded_seed
+from tests.support.seeds import FindSeed
 
 SEED_COUNT = 8
 MANY_SITES_SEEDS = 4
@@ -46,17 +46,19 @@ def test_sites_keep_their_guarantees(outcomes: dict[int, Outcome]) -> None:
         assert counts[what], f"no run had any {what}"
 
 
-@pytest.mark.timeout(600)
 @pytest.mark.parametrize("name", BY_NAME)
-def test_every_mutant_is_caught(run: Run, name: str) -> None:
+def test_every_mutant_is_caught(find_seed: FindSeed, run: Run, name: str) -> None:
     scenario = run_missed_pack if name == MISSED_PACK_MUTANT else run_one
-    check_recorded_seed(CAUGHT[name], lambda seed: run(seed, name, scenario=scenario).failure, SEEDS)
+    find_seed(lambda seed: run(seed, name, scenario=scenario).failure, SEEDS)
 
 
 def test_a_secondary_site_shows_only_past_states_after_a_missed_pack(run: Run) -> None:
-    outcome = run(CAUGHT[MISSED_PACK_MUTANT], scenario=run_missed_pack)
-    assert outcome.failure == ""
-    assert outcome.counts["transactions replicated"] < outcome.counts["commits"], "no pack has passed the site"
+    for seed in range(1, 20):
+        outcome = run(seed, scenario=run_missed_pack)
+        assert outcome.failure == ""
+        if outcome.counts["transactions replicated"] < outcome.counts["commits"]:
+            return
+    pytest.fail("no pack has passed the site")
 
 
 def test_runs_are_deterministic(run: Run, outcomes: dict[int, Outcome]) -> None:
@@ -70,11 +72,9 @@ def test_at_most_one_of_many_sites_accepts_writes(run: Run) -> None:
     assert sum(each.counts["promotions"] for each in outcomes.values())
 
 
-@pytest.mark.timeout(600)
 @pytest.mark.parametrize("name", MANY_SITES_MUTANTS)
-def test_a_second_primary_is_detected(run: Run, name: str) -> None:
+def test_a_second_primary_is_detected(find_seed: FindSeed, run: Run, name: str) -> None:
     def is_caught(seed: int) -> bool:
         return "without a forced promotion" in run(seed, name, scenario=run_many_sites).failure
 
-    _, known_seed = MANY_SITES_MUTANTS[name]
-    check_recorded_seed(known_seed, is_caught, SEEDS)
+    find_seed(is_caught, SEEDS)

@@ -11,7 +11,7 @@ import pytest
 from tests.simulation.mutants.tier import BY_NAME, MUTANTS
 from tests.simulation.sites.scenario import Outcome
 from tests.simulation.tier.scenario import run_one
-from tests.support.seeds import check_recorded_seed
+from tests.support.seeds import FindSeed
 
 SEED_COUNT = 3
 #: Every mutant must be caught within this number of seeds.
@@ -36,8 +36,7 @@ def test_the_blob_tier_keeps_its_guarantees(run: Run) -> None:
         assert counts[what], f"no run had any {what}"
 
 
-@pytest.mark.timeout(600)
 @pytest.mark.parametrize("name", BY_NAME)
-def test_every_mutant_is_caught(run: Run, name: str) -> None:
-    known_seed, message = MUTANTS[BY_NAME[name]]
-    check_recorded_seed(known_seed, lambda seed: message in run(seed, name).failure, SEEDS)
+def test_every_mutant_is_caught(find_seed: FindSeed, run: Run, name: str) -> None:
+    message = MUTANTS[BY_NAME[name]]
+    find_seed(lambda seed: message in run(seed, name).failure, SEEDS)

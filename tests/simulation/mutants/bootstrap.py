@@ -102,12 +102,3 @@ UNCAUGHT = {answers_for_a_cluster_too_early.__name__: answers_for_a_cluster_too_
 BY_NAME = MUTANTS | UNCAUGHT
 #: Mutants that need a volume to be lost soon after installation; see `Release`.
 NEED_EARLY_VOLUME_LOSS = frozenset({"ignores_observed_directory_ids", "answers_for_a_cluster_too_early"})
-#: A seed that catches each mutant.
-CAUGHT = {
-    "bootstraps_without_waiting_for_peers": 11,
-    "bootstraps_after_a_timeout": 24,
-    "bootstraps_with_a_majority_after_a_timeout": 24,
-    "probes_initial_members_only": 16,
-    "calls_a_node_without_a_leader_empty": 0,
-    "ignores_observed_directory_ids": 2,
-}

@@ -1,16 +1,14 @@
 """The mutants of the main simulator, and those of the log, the state machine and the leader.
 
-The Raft core's mutants are shared with its unit tests. A mutant must be caught by its seed in `CAUGHT`, using
-the faults that `FOCUS` lists for it.
+The Raft core's mutants are shared with its unit tests. A mutant must be caught by some seed, using the
+faults that `FOCUS` lists for it.
 """
 
 from __future__ import annotations
 
-import json
 import random
 from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager, ExitStack
-from pathlib import Path
 from typing import Any
 from unittest import mock
 
@@ -57,13 +55,9 @@ from tests.simulation.mutants import raft as core
 from tests.simulation.mutants import raft_changes as changes
 from tests.simulation.mutants.focus import FOCUS
 
-__all__ = ["BY_NAME", "CAUGHT", "FOCUS", "MUTANTS", "UNCAUGHT"]
+__all__ = ["BY_NAME", "FOCUS", "MUTANTS", "UNCAUGHT"]
 
 Mutant = Callable[[], AbstractContextManager[object]]
-
-#: Maps each mutant to a seed that catches it. `python -m tests.simulation --mutants --remember` writes the file.
-CAUGHT_FILE = Path(__file__).parents[1] / "caught.json"
-CAUGHT: dict[str, int] = json.loads(CAUGHT_FILE.read_text())
 
 
 def patched(owner: object, name: str, replacement: object) -> AbstractContextManager[object]:

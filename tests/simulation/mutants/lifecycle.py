@@ -81,17 +81,17 @@ def pack_collects_during_a_copy() -> Iterator[None]:
         yield
 
 
-#: Each mutant with a seed that catches it, and a part of the message.
-_CAUGHT = {
-    secondary_resumes_after_a_pack: (2, "the secondary site of"),
-    backup_resumes_after_a_pack: (2, "the backup of"),
-    restore_hides_a_gap: (7, "a restored copy of"),
-    secondary_keeps_a_lost_pack: (10, "lacks an object"),
-    restore_reissues_oids: (7, "issues an oid again"),
-    backup_lists_a_half_copied_state: (0, "the backup of"),
-    secondary_copies_a_half_copied_state: (8, "the copy's secondary site of"),
-    secondary_does_not_inherit_the_state: (4, "was promoted during a copy"),
-    pack_collects_during_a_copy: (16, "lacks an object"),
+#: Each mutant with a part of the failure's message.
+_MESSAGES = {
+    secondary_resumes_after_a_pack: "the secondary site of",
+    backup_resumes_after_a_pack: "the backup of",
+    restore_hides_a_gap: "a restored copy of",
+    secondary_keeps_a_lost_pack: "lacks an object",
+    restore_reissues_oids: "issues an oid again",
+    backup_lists_a_half_copied_state: "the backup of",
+    secondary_copies_a_half_copied_state: "the copy's secondary site of",
+    secondary_does_not_inherit_the_state: "was promoted during a copy",
+    pack_collects_during_a_copy: "lacks an object",
 }
-BY_NAME = {mutant.__name__: mutant for mutant in _CAUGHT}
-CAUGHT = {mutant.__name__: found for mutant, found in _CAUGHT.items()}
+BY_NAME = {mutant.__name__: mutant for mutant in _MESSAGES}
+MESSAGES = {mutant.__name__: message for mutant, message in _MESSAGES.items()}

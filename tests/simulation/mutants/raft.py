@@ -164,28 +164,5 @@ MUTANTS: list[Mutant] = [
 
 RARE: list[Mutant] = [commits_older_terms, forgets_its_vote]
 
-#: RUNS is the number of random runs within which a mutant must be caught. CAUGHT has a run that catches each
-#: mutant of this module and of `change_mutants`.
+#: The number of random runs within which a mutant must be caught.
 RUNS = 400
-CAUGHT = {
-    "acknowledges_a_snapshot_before_it_is_written": 0,
-    "acknowledges_before_the_write": 0,
-    "applies_what_is_not_durable": 1,
-    "begins_a_second_change": 0,
-    "counts_a_leader_that_is_no_voter": 0,
-    "counts_learners": 0,
-    "counts_one_majority_while_joint": 0,
-    "counts_own_unwritten_entries": 0,
-    "cuts_without_conflict": 51,
-    "forgets_the_membership_behind_applied": 0,
-    "ignores_the_entry_before": 16,
-    "installs_a_stale_snapshot": 0,
-    "keeps_a_log_that_the_snapshot_contradicts": 133,
-    "majority_is_half": 0,
-    "reads_before_the_noop": 0,
-    "reads_without_a_round": 90,
-    "takes_an_old_write_for_new_entries": 1,
-    "takes_effect_when_committed": 22,
-    "votes_for_any_log": 1,
-    "votes_twice_in_a_term": 5,
-}

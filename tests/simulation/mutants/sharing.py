@@ -107,17 +107,3 @@ MUTANTS: dict[str, Callable[[], AbstractContextManager[object]]] = {
         clients.treats_a_lost_response_as_a_rejection,
     )
 }
-#: A seed that catches each mutant.
-CAUGHT = {
-    "never_transfers_the_directory": 2,
-    "releases_the_directory_before_the_daemon_starts": 4,
-    "serves_for_ever": 0,
-    "leaves_while_there_is_a_client": 0,
-    "looks_for_the_socket_alone": 5,
-    "keeps_using_a_stopped_node": 6,
-    "keeps_dialling_a_dead_daemon": 0,
-    "unlocks_before_closing": 2,
-    "treats_a_timeout_as_a_rejection": 0,
-    "retries_with_another_transaction_id": 0,
-    "treats_a_lost_response_as_a_rejection": 0,
-}

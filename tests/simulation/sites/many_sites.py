@@ -180,7 +180,7 @@ class ManySites(Scenario):
 
 
 def run_many_sites(seed: int, mutant: str = "", trace: Trace | None = None) -> Outcome:
-    with MANY_SITES_MUTANTS[mutant][0]() if mutant else nullcontext():
+    with MANY_SITES_MUTANTS[mutant]() if mutant else nullcontext():
         return ManySites(seed, trace).run()
 
 

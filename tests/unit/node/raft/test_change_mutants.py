@@ -9,15 +9,15 @@ import pytest
 from raftstorage.node.raft.types import RaftInvariantError
 
 from tests.simulation.mutants import raft_changes as change_mutants
-from tests.simulation.mutants.raft import CAUGHT, RUNS, Mutant
+from tests.simulation.mutants.raft import RUNS, Mutant
 from tests.simulation.mutants.raft_changes import CHANGE_MUTANTS
-from tests.support.seeds import check_recorded_seed
+from tests.support.seeds import FindSeed
 from tests.unit.node.raft.change_stories import STORIES
 from tests.unit.node.raft.chaos_changes import run
 
 
 @pytest.mark.parametrize("mutant", CHANGE_MUTANTS, ids=lambda mutant: mutant.__name__)
-def test_mutants_are_caught(mutant: Mutant) -> None:
+def test_mutants_are_caught(find_seed: FindSeed, mutant: Mutant) -> None:
     def is_caught(number: int) -> bool:
         try:
             run(f"mutant/{number}")
@@ -27,7 +27,7 @@ def test_mutants_are_caught(mutant: Mutant) -> None:
         return False
 
     with mutant():
-        check_recorded_seed(CAUGHT.get(mutant.__name__), is_caught, RUNS)
+        find_seed(is_caught, RUNS)
 
 
 @pytest.mark.parametrize("story", STORIES.values(), ids=lambda story: story.__name__)

@@ -8,7 +8,6 @@ import pytest
 from raftstorage.node.raft.types import Message, MessageType, RaftInvariantError, Role
 
 from tests.simulation.mutants.raft import (
-    CAUGHT,
     MUTANTS,
     RARE,
     RUNS,
@@ -16,7 +15,7 @@ from tests.simulation.mutants.raft import (
     commits_older_terms,
     forgets_its_vote,
 )
-from tests.support.seeds import check_recorded_seed
+from tests.support.seeds import FindSeed
 from tests.unit.node.raft.chaos import Chaos
 from tests.unit.node.raft.one_node import role
 from tests.unit.node.raft.raft_cluster import Cluster, Violation
@@ -74,7 +73,7 @@ STORIES: dict[Mutant, Callable[[], None]] = {
 
 
 @pytest.mark.parametrize("mutant", MUTANTS, ids=lambda mutant: mutant.__name__)
-def test_mutants_are_caught(mutant: Mutant) -> None:
+def test_mutants_are_caught(find_seed: FindSeed, mutant: Mutant) -> None:
     def is_caught(number: int) -> bool:
         try:
             Chaos(f"mutant/{number}").run(2_500)
@@ -84,7 +83,7 @@ def test_mutants_are_caught(mutant: Mutant) -> None:
         return False
 
     with mutant():
-        check_recorded_seed(CAUGHT.get(mutant.__name__), is_caught, RUNS)
+        find_seed(is_caught, RUNS)
 
 
 @pytest.mark.parametrize("mutant", RARE, ids=lambda mutant: mutant.__name__)
