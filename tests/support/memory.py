@@ -17,12 +17,17 @@ def read_memory_field(pid: int | str, field: str) -> int:
     raise LookupError(f"/proc/{pid}/status has no field {field}")
 
 
+def reset_peak_memory(pid: int | str) -> None:
+    """Lower the field VmHWM to the process's current usage."""
+    Path(f"/proc/{pid}/clear_refs").write_text("5")
+
+
 class PeakMemoryMeter:
     """Measures how far a process's peak memory rises above its current usage. `pid` may be "self"."""
 
     def __init__(self, pid: int | str) -> None:
         self._pid = pid
-        Path(f"/proc/{pid}/clear_refs").write_text("5")  # reset the high-water mark
+        reset_peak_memory(pid)
         self._before = read_memory_field(pid, "VmRSS")
 
     def peak_growth(self) -> int:

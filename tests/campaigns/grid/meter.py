@@ -12,7 +12,7 @@ from pathlib import Path
 
 import psutil
 
-from tests.support.memory import read_memory_field
+from tests.support.memory import read_memory_field, reset_peak_memory
 
 SAMPLE_SECONDS = 0.05
 #: Child processes are found less often, because that reads the entries of all processes.
@@ -61,6 +61,8 @@ class Meter:
         self._thread = threading.Thread(target=self._run)
 
     def __enter__(self) -> Meter:
+        for pid in self._list_nodes():
+            reset_peak_memory(pid)  # a node's start may have replayed its log
         self._thread.start()
         return self
 
