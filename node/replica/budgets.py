@@ -90,6 +90,9 @@ class Budgets:
         self.reservations = Budget()
         #: The parts of large transactions that have no Vote or Commit yet.
         self.parts = Budget()
+        #: The memory of those parts, and the share of it that their indexes take.
+        self.part_memory = Budget()
+        self.part_indexes = Budget()
         #: Blob chunks that are not in the log yet.
         self.uploads = Budget()
         #: Blob chunks, and fragments of large transactions, that are in the log but not yet applied.

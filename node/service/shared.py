@@ -24,6 +24,7 @@ from raftstorage.node.service.settings import ServiceSettings
 from raftstorage.node.service.writes.deferred import MAX_DEFERRED_BYTES
 from raftstorage.node.transactions.joint import JointCommits
 from raftstorage.node.transactions.oids import MAX_WAITING
+from raftstorage.node.transactions.part_memory import MAX_INDEX_BYTES
 from raftstorage.node.transactions.reservations import MAX_RESERVATIONS
 
 TICK_SECONDS = 0.05
@@ -157,6 +158,7 @@ class SharedResources:
         )
         metrics.watch_queue("proposals", bounds.voted, lambda: driver.backlog)
         metrics.watch_queue("uploads", bounds.new, budgets.uploads.amount)
+        metrics.watch_queue("parts", Amount(0, MAX_INDEX_BYTES), budgets.part_indexes.amount)
         metrics.watch_queue("votes", bounds.held, budgets.voted.amount)
         metrics.watch_queue("blocked", Amount(limits.waiting_votes, 0), lambda: Amount(budgets.waiting.items, 0))
         metrics.watch_queue(

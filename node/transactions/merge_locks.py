@@ -28,7 +28,6 @@ from dataclasses import dataclass
 
 from raftstorage.node.replica.budgets import Budget, Share
 from raftstorage.node.transactions.locks import LockTable
-from raftstorage.node.transactions.parts import BYTES_PER_OID
 from raftstorage.node.transactions.pending import OBJECT_OVERHEAD_BYTES, LockRequest, PendingTransaction
 from raftstorage.proto.large_transactions import estimate_slow_node_seconds
 
@@ -53,24 +52,22 @@ class _Terms:
 class _MergeLock(LockRequest):
     """The objects of a vote, without its records."""
 
-    __slots__ = ("deadline", "ends_at", "is_coarse", "terms")
+    __slots__ = ("deadline", "ends_at", "is_coarse", "memory_bytes", "terms")
 
     def __init__(self, vote: PendingTransaction, terms: _Terms, now: float) -> None:
         # Under its own id, the lock is unaffected when another request of the transaction releases its locks.
         lock_id = vote.transaction_id + b"merge"
-        if vote.is_coarse:  # share the vote's compact index, because a copy would stall the event loop
+        if vote.is_coarse and vote.parts is not None:
+            # Share the vote's compact index, because a copy would stall the event loop.
             super().__init__(vote.owner, lock_id, b"", vote.written, vote.checked)
+            self.memory_bytes = vote.parts.index_bytes
         else:
             super().__init__(vote.owner, lock_id, b"", dict.fromkeys(vote.written), dict.fromkeys(vote.checked))
+            self.memory_bytes = OBJECT_OVERHEAD_BYTES * (len(self.written) + len(self.checked))
         self.is_coarse = vote.is_coarse
         self.terms = terms
         self.deadline = now + terms.lease_seconds
         self.ends_at = now + terms.seconds_left
-
-    @property
-    def memory_bytes(self) -> int:
-        object_bytes = BYTES_PER_OID if self.is_coarse else OBJECT_OVERHEAD_BYTES
-        return object_bytes * (len(self.written) + len(self.checked))
 
     @property
     def is_for_parts(self) -> bool:

@@ -35,6 +35,7 @@ class SyncedSpool:
         self._loop = asyncio.get_running_loop()
         self._file: Spool | None = None
         self._flushed_bytes = 0
+        self._is_batch_ended = False
         self.buffer = bytearray()
 
     def __del__(self) -> None:
@@ -52,10 +53,14 @@ class SyncedSpool:
             return self._file.read(offset, length)
         return bytes(self.buffer[offset - self._flushed_bytes :][:length])
 
+    def end_batch(self) -> None:
+        """Treat the incomplete batch as complete, so that its memory is freed."""
+        self._is_batch_ended = True
+
     @property
     def is_flush_due(self) -> bool:
         """Whether a batch is complete. This stays true until its sync has succeeded."""
-        return len(self.buffer) >= BATCH_BYTES
+        return self._is_batch_ended or len(self.buffer) >= BATCH_BYTES
 
     async def flush(self) -> None:
         """Write and sync the batch.
@@ -65,6 +70,7 @@ class SyncedSpool:
         await asyncio.to_thread(self._write_batch)
         self._flushed_bytes += len(self.buffer)
         self.buffer = bytearray()
+        self._is_batch_ended = False
 
     def _write_batch(self) -> None:
         self._file = self._file or Spool(self._directory)

@@ -59,7 +59,7 @@ class PartReceiver:
                 timeout_seconds=limits.lease_ms / 1000,
             ),
             lambda: (SyncedSpool if node.syncs_spools else Spool)(node.directory),
-            budgets.parts,
+            budgets,
         )
         self._spool_lock = spool_lock
         self.pauses = StreamPauses(self._extend_deadlines)
@@ -100,10 +100,13 @@ class PartReceiver:
         session, part, rejection = responder.session, responder.request, None
         try:
             async with self._spool_lock:
-                begun = now()
-                with self._guard():
-                    await spool.flush()
-                self._coordinator.extend_join_timeouts(now() - begun)
+                # The batches of closed sessions would otherwise pile up in memory, where no budget counts them.
+                if self.assembler.find_spool_to_flush(session, part.transaction_id) is spool:
+                    begun = now()
+                    with self._guard():
+                        await spool.flush()
+                    self.assembler.on_spool_flushed(session, part.transaction_id)
+                    self._coordinator.extend_join_timeouts(now() - begun)
         except OSError as error:
             rejection = self.assembler.reject(
                 session, part.transaction_id, part.number, spool_failure(error), now()

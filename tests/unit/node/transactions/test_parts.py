@@ -8,7 +8,7 @@ from typing import Any
 from unittest import mock
 
 import pytest
-from raftstorage.node.replica.budgets import Budget
+from raftstorage.node.replica.budgets import Budgets
 from raftstorage.node.service.settings import ServiceSettings
 from raftstorage.node.service.validation import parse_part
 from raftstorage.node.transactions import parts as parts_module
@@ -62,9 +62,9 @@ class ValidatingAssembler(PartAssembler):
 
 
 def create_assembler(is_shared: bool, **limits: int) -> ValidatingAssembler:
-    budget = Budget()
-    budget.is_shared = is_shared
-    return ValidatingAssembler(replace(LIMITS, **limits), budget=budget)
+    budgets = Budgets()
+    budgets.is_shared = is_shared
+    return ValidatingAssembler(replace(LIMITS, **limits), budgets=budgets)
 
 
 @pytest.fixture
