@@ -301,6 +301,19 @@ def test_a_notice_for_an_earlier_attempt_does_not_prolong_the_next(world):
     assert world.now - begun == pytest.approx(5)
 
 
+def test_the_progress_of_a_refused_attempt_does_not_prolong_the_next(world):
+    begun = world.now
+    send = world.start(world.lead(Call("commit", pb.Commit(transaction_id=b"ours")), committing=True))
+    while world.now < begun + 3:
+        world.table.leader().advancing_ids = {b"ours"}
+        world.tell(Signal.TIMEOUT)
+    world.tell(Response(send.address, retry_later(pb.BUSY, 100), send.attempt))
+    with pytest.raises(CommitOutcomeUnknown):
+        while True:
+            world.tell(Signal.TIMEOUT)
+    assert world.now - begun == pytest.approx(5)
+
+
 @pytest.mark.parametrize("later_answer", [None, failure(pb.NOT_LEADER)], ids=["in flight", "handover"])
 def test_the_error_names_the_refusal_although_a_later_attempt_has_ended_otherwise(world, later_answer):
     send = world.start(world.lead(Call("vote", pb.Vote(transaction_id=b"ours"))))

@@ -1,6 +1,7 @@
 """A copy sends runs where the leader accepts them, and finds each transaction's outcome if a run fails."""
 
 from contextlib import closing
+from functools import partial
 from itertools import count
 
 import pytest
@@ -15,6 +16,7 @@ from raftstorage.client.zodb import POSException
 from raftstorage.node.service.writes import runs
 from raftstorage.node.service.writes.handlers import WriteHandlers
 from raftstorage.proto import MAX_PART_BYTES, MAX_PART_OBJECTS, MAX_RUN_TRANSACTIONS
+from raftstorage.proto import storage_pb2 as pb
 from ZODB.utils import p64
 
 from tests.support.in_process import SECONDS
@@ -55,6 +57,14 @@ def run_lengths(monkeypatch):
 
     monkeypatch.setattr(Cluster, "post", record_length)
     return lengths
+
+
+@pytest.fixture
+def mock_begin(monkeypatch):
+    """Sets a mock of the leader's handler. Request this before the database, whose service binds its handlers."""
+    begin, mocks = WriteHandlers.begin, []
+    monkeypatch.setattr(WriteHandlers, "begin", lambda self, *rest: mocks[0](partial(begin, self), *rest))
+    return mocks.append
 
 
 def copy_and_check(open_target, source=None, **options):
@@ -123,16 +133,32 @@ def test_a_lost_response_to_a_run_commits_nothing_twice(open_target, monkeypatch
     assert lost == [MAX_RUN_TRANSACTIONS]
 
 
-def test_a_commit_without_a_confirmation_proves_nothing_about_its_run(open_target, monkeypatch):
+def test_a_response_for_only_the_last_transaction_of_a_run_does_not_confirm_the_others(mock_begin, open_target):
+    """A mock of a leader responds to the first run as it does to a duplicate, but has committed nothing."""
+    answered = []
+
+    def confirm_last_only(begin, request, responder):
+        if request.run and not answered:
+            answered.append(tid := pb.Transaction.FromString(request.transaction).tid)
+            responder(pb.Event(committed=pb.Committed(tid=tid)))
+        else:
+            begin(request, responder)
+
+    mock_begin(confirm_last_only)
+    copy_and_check(open_target)
+    assert answered
+
+
+def test_a_commit_without_a_confirmation_proves_nothing_about_its_run(mock_begin, open_target):
     """A mock of an older leader ignores a run, but finds the tid of the last transaction's predecessor."""
-    begin, other = WriteHandlers.begin, MockSource(2)
+    other = MockSource(2)
     other.history[1].data = b"another record"
 
-    def ignore_run(handlers, request, responder):
+    def ignore_run(begin, request, responder):
         request.ClearField("run")
-        begin(handlers, request, responder)
+        begin(request, responder)
 
-    monkeypatch.setattr(WriteHandlers, "begin", ignore_run)
+    mock_begin(ignore_run)
     refusal = pytest.raises(POSException.StorageError, match=f"transaction {tid_of(2).hex()}: tid .* not greater")
     with open_target() as target, open_target() as other_client, refusal:
         target.copyTransactionsFrom(MockSource(3), progress=lambda *_: other_client.copyTransactionsFrom(other))
