@@ -15,6 +15,7 @@ from raftstorage.node.diagnostics.job_findings import check_jobs
 from raftstorage.node.diagnostics.machine_findings import check_machines
 from raftstorage.node.diagnostics.problems import split_problem
 from raftstorage.node.diagnostics.status import (
+    MAX_LOCK_HOLD_SECONDS,
     MAX_STALL_SECONDS,
     MAX_UNCOMMITTED_SECONDS,
     SHORT_ID_LENGTH,
@@ -46,8 +47,6 @@ MAX_LAG_ENTRIES = 10_000
 #: Larger clock differences are reported. Nodes are queried concurrently and respond within seconds, so latency
 #: cannot explain them.
 MAX_CLOCK_SKEW_SECONDS = 60.0
-#: A voted transaction that blocks other transactions is reported after holding its locks for this long.
-MAX_LOCK_HOLD_SECONDS = 2.0
 #: A node with more than MAX_STARTS_PER_HOUR unplanned starts within an hour is reported, until
 #: RESTART_WARNING_SECONDS after its last start.
 MAX_STARTS_PER_HOUR, RESTART_WARNING_SECONDS = 3, 600.0

@@ -6,8 +6,18 @@ from collections.abc import Iterator, Sequence
 
 from raftstorage.node.diagnostics.installation import Adviser
 from raftstorage.node.diagnostics.problems import CORRUPTION_PAGE
-from raftstorage.node.diagnostics.status import NodeStatus, find_leader_reply, list_replies, list_voters
+from raftstorage.node.diagnostics.status import (
+    MAX_LOCK_HOLD_SECONDS,
+    NodeStatus,
+    describe_blocking_commit,
+    describe_client,
+    find_leader_reply,
+    list_blocking_commits,
+    list_replies,
+    list_voters,
+)
 from raftstorage.node.diagnostics.upkeep import list_upkeep_notices
+from raftstorage.proto.databases import is_default_name
 from raftstorage.proto.util.text import format_count, format_duration, format_size
 
 #: A disk is low on space below this multiple of its reserve. Packs and the alert use the same limit.
@@ -21,8 +31,21 @@ def list_notices(statuses: Sequence[NodeStatus]) -> list[str]:
         *_describe_low_disks(statuses),
         *_describe_two_voters(statuses),
         *_describe_repairs(statuses),
+        *_describe_blocking_commits(statuses),
         *list_upkeep_notices(statuses),
     ]
+
+
+def _describe_blocking_commits(statuses: Sequence[NodeStatus]) -> Iterator[str]:
+    """Describe long waits for a commit. The leader ends a merge lock that stalls, so no operator has to act."""
+    leader = find_leader_reply(statuses)
+    for database, commit in () if leader is None else list_blocking_commits(leader):
+        if commit.wait_seconds > MAX_LOCK_HOLD_SECONDS:
+            where = "" if is_default_name(database) else f"database {database}: "
+            yield (
+                f"{where}{describe_client(commit.client)} {describe_blocking_commit(commit)}. The wait ends "
+                "with that commit"
+            )
 
 
 def _describe_repairs(statuses: Sequence[NodeStatus]) -> Iterator[str]:

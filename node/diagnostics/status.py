@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from raftstorage.node.diagnostics.refusals import find_refusal, list_databases
 from raftstorage.proto import admin_pb2 as pb
 from raftstorage.proto.records import record_class
-from raftstorage.proto.util.text import sanitize_text
+from raftstorage.proto.util.text import format_count, format_duration, sanitize_text
 
 #: The number of leading digits of a client id that are displayed.
 SHORT_ID_LENGTH = 8
@@ -20,6 +20,8 @@ SHORT_ID_LENGTH = 8
 MAX_STALL_SECONDS = 5.0
 #: Writes count as stopped once an entry on the leader has waited this long. The alerts use both limits.
 MAX_UNCOMMITTED_SECONDS = 10.0
+#: A transaction that blocks other transactions is reported after this long.
+MAX_LOCK_HOLD_SECONDS = 2.0
 
 
 @dataclass(frozen=True, slots=True)
@@ -201,6 +203,21 @@ def describe_client(client: pb.Client) -> str:
     if client.name:
         return f'client "{client.name}"' + (f" ({origin})" if origin else "")
     return f"an unnamed client ({origin})" if origin else "a client"
+
+
+def list_blocking_commits(reply: pb.StatusReply) -> list[tuple[str, pb.BlockingCommit]]:
+    """Return the commits for which others wait, each with the name of its database."""
+    databases = reply.databases or [reply.selected]
+    return [(each.name, commit) for each in databases for commit in each.blocking_commits]
+
+
+def describe_blocking_commit(commit: pb.BlockingCommit) -> str:
+    """Return what a commit's client is doing, as the rest of a sentence that begins with that client."""
+    others = format_count(commit.waiting, "transaction has", "transactions have")
+    return (
+        f"is committing {format_count(commit.objects, 'object')} (phase: {commit.phase}), and {others} waited "
+        f"for up to {format_duration(commit.wait_seconds)}"
+    )
 
 
 def describe_object(oid: bytes, name: str) -> str:

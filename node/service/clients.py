@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Collection, Iterable
+from typing import NamedTuple
 
 import grpc
 from raftstorage.node.diagnostics.status import class_name, describe_client, describe_object
@@ -14,7 +15,7 @@ from raftstorage.node.rpc.auth import Caller
 from raftstorage.node.service.session import ClientSession
 from raftstorage.node.transactions.coordinator import Coordinator
 from raftstorage.node.transactions.locks import ALL_OBJECTS
-from raftstorage.node.transactions.pending import PendingTransaction
+from raftstorage.node.transactions.pending import CommitInProgress, LockRequest, PendingTransaction
 from raftstorage.proto import admin_pb2 as pb
 from raftstorage.proto.storage_pb2 import Hello
 from raftstorage.proto.util.text import sanitize_text
@@ -26,6 +27,13 @@ log = logging.getLogger(__name__)
 MAX_REPORTED = 10
 #: At most MAX_LOGGED expired leases are logged per LOG_WINDOW_SECONDS.
 MAX_LOGGED, LOG_WINDOW_SECONDS = 10, 10.0
+
+
+class Disconnection(NamedTuple):
+    """The numbers of a client's transactions that were aborted, and whose Finish or Commit had arrived."""
+
+    aborted: int
+    too_late: int
 
 
 class ClientInspector:
@@ -46,6 +54,10 @@ class ClientInspector:
         oldest = sorted(blocking, key=lambda txn: txn.deadline)[:MAX_REPORTED]
         return [self._describe_hold(txn, blocking[txn]) for txn in oldest]
 
+    def blocking_commits(self) -> list[pb.BlockingCommit]:
+        """Return the commits in progress that block other transactions, the longest wait first."""
+        return _describe_blocking(self._coordinator.commits_in_progress().values())
+
     def contended(self) -> list[pb.Contended]:
         """Return the objects that have had the most conflicts recently. Only the leader records conflicts."""
         found = self._coordinator.contention.most_contended(MAX_REPORTED, asyncio.get_running_loop().time())
@@ -56,7 +68,13 @@ class ClientInspector:
         blocking = self._coordinator.blocking_votes()
         holds = _by_owner(self._coordinator.voted.values())
         waits = _by_owner(self._coordinator.waiting_transactions())
-        holders = {oid: txn for txn, oids in blocking.items() for oid in oids}
+        holders: dict[bytes, LockRequest] = {oid: txn for txn, oids in blocking.items() for oid in oids}
+        # A commit outlives its session, so it is listed with the latest session of its client.
+        latest = {_identify(session): session for session in self._sessions if session.handshake_done}
+        commits: dict[ClientSession | None, list[CommitInProgress]] = {}
+        for commit in self._coordinator.commits_in_progress().values():
+            commits.setdefault(latest.get(_identify(commit.holder.owner)), []).append(commit)
+            holders |= {txn.blocked_on: commit.holder for txn in commit.waiters}
         now = asyncio.get_running_loop().time()
         return [
             pb.ConnectedClient(
@@ -68,23 +86,27 @@ class ClientInspector:
                 waits=[
                     self._describe_wait(txn, holders.get(txn.blocked_on), now) for txn in waits.get(session, ())
                 ],
+                blocking_commits=_describe_blocking(commits.get(session, ())),
             )
             for session in self._sessions
             if session.handshake_done
         ]
 
-    def disconnect(self, client_id: str) -> int | None:
-        """End a client's sessions and return the number of votes aborted, or None if it is not connected here."""
+    def disconnect(self, client_id: str) -> Disconnection | None:
+        """End a client's sessions, and abort what holds its locks. Returns None if it is not connected here."""
         found = [each for each in self._sessions if each.handshake_done and each.client.id == client_id]
         if not found:
             return None
         now = asyncio.get_running_loop().time()
+        identities = set(map(_identify, found))
+        commits = self._coordinator.commits_in_progress().values()
+        too_late = sum(not each.is_abortable and _identify(each.holder.owner) in identities for each in commits)
         aborted = 0
         for session in found:
             aborted += self._coordinator.abort_votes_of(session, now)
             session.end(grpc.StatusCode.UNAVAILABLE, "an operator ended this session")
             log.warning("an operator ended the session of %s", describe_client(session.client))
-        return aborted
+        return Disconnection(aborted, too_late)
 
     def log_expired_lease(self, vote: PendingTransaction) -> None:
         """Log a warning, rate-limited, that a vote's lease has expired."""
@@ -114,7 +136,7 @@ class ClientInspector:
             class_name=self._class_of(oid),
         )
 
-    def _describe_wait(self, txn: PendingTransaction, holder: PendingTransaction | None, now: float) -> pb.Wait:
+    def _describe_wait(self, txn: PendingTransaction, holder: LockRequest | None, now: float) -> pb.Wait:
         return pb.Wait(
             seconds=now - txn.waiting_since,
             oid=_reported_oid(txn.blocked_on),
@@ -129,6 +151,28 @@ class ClientInspector:
             return "" if serial is None else class_name(next(self._engine.reader.load_pieces(oid, serial), b""))
         except (KeyError, PackedError):
             return ""
+
+
+def _describe_blocking(commits: Iterable[CommitInProgress]) -> list[pb.BlockingCommit]:
+    now = asyncio.get_running_loop().time()
+    found = [
+        pb.BlockingCommit(
+            client=_client(each.holder.owner),
+            phase=each.phase,
+            objects=len(each.holder.written) + len(each.holder.checked),
+            waiting=len(each.waiters),
+            wait_seconds=now - min(txn.waiting_since for txn in each.waiters),
+        )
+        for each in commits
+        if each.waiters
+    ]
+    return sorted(found, key=lambda each: -each.wait_seconds)[:MAX_REPORTED]
+
+
+def _identify(owner: object) -> tuple[str, str] | None:
+    """Return what the sessions of one client have in common. The id alone is the client's own choice."""
+    client = _client(owner)
+    return None if client is None else (client.id, client.caller)
 
 
 def _by_owner(transactions: Iterable[PendingTransaction]) -> dict[object, list[PendingTransaction]]:

@@ -131,7 +131,7 @@ def lease_expired() -> pb.Event:
 
 
 def aborted_by_operator() -> pb.Event:
-    """Return the response to the Finish of a vote that an operator aborted.
+    """Return the response to a Vote or Finish of a transaction that an operator aborted.
 
     It is a conflict without an oid, because older clients already treat that as retryable.
     """

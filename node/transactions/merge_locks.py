@@ -8,8 +8,8 @@ hold or none of them, and never waits in this database while it holds them.
 The lock covers all objects of the vote, and not only those that have conflicted. Otherwise a commit of another
 object could overtake each resend of a large transaction.
 
-A merge lock is not a vote. It cannot be finished, and its end aborts nothing: the client queues again. Two limits
-end it:
+A merge lock is not a vote. It cannot be finished, and its expiry aborts nothing: the client queues again. Two
+limits end it:
 
 - The *lease* runs while the leader waits for the client. The first lease is short, because the client may have
   frozen. It doubles each time that it expires for a transaction, so that a slow merge succeeds too.

@@ -4,7 +4,7 @@ One budget counts their data and their indexes. Above it, a transaction that gro
 which slows its client, but refuses nothing.
 
 An index cannot be spooled, so the indexes have a higher limit of their own. Above that limit, the database's
-youngest transactions are rejected. Its oldest transaction therefore completes, however often the others start over.
+youngest transactions are rejected. The oldest therefore completes, however often the others start over.
 
 The node's databases share both limits as `budgets.py` describes.
 """

@@ -1,5 +1,7 @@
 """Large transactions that merge conflicts beside editors, and clients that misuse their merge locks.
 
+An operator ends the sessions of some holders, in any phase of their commits.
+
 The leader's side and `leader_flow` are production code. The rounds of `client/storage/commit/tpc.py` are repeated
 here as a coroutine. Every transaction appends to lists, so the history's checks notice a merge that is lost.
 """
@@ -17,6 +19,7 @@ from unittest import mock
 from raftstorage.client.errors import ClusterError
 from raftstorage.client.routing.payload import LargeBody
 from raftstorage.client.routing.retry import Call
+from raftstorage.node.service.session import ClientSession
 from raftstorage.node.transactions import pending
 from raftstorage.proto import storage_pb2 as pb
 
@@ -37,6 +40,8 @@ TIME_LIMIT_SECONDS = 3 * LIMITS.lease_ms / 1000
 SLACK_SECONDS = 0.5
 SAMPLE_SECONDS = 0.05
 TRICKLE_SECONDS = 2 * TIME_LIMIT_SECONDS
+#: The probability that the operator ends a holder's session at a sample.
+END_PROBABILITY = 0.03
 
 
 class Conduct(enum.Enum):
@@ -65,6 +70,8 @@ class MergeScenario:
         self._objects = objects
         self._rng = world.random("merges")
         self._samples: Counter[tuple[int, int, bytes]] = Counter()  # by node, term and transaction
+        self._aborted: set[tuple[int, int, bytes]] = set()  # likewise
+        self._operator_rng = world.random("ends of holders")
         self._running = 0
         self._is_calm = False
         self._ends_at = 0.0
@@ -103,8 +110,27 @@ class MergeScenario:
                 self._world.counts["samples of coarse merge locks"] += lock.is_coarse
                 if self._samples[key] * SAMPLE_SECONDS > TIME_LIMIT_SECONDS + SLACK_SECONDS:
                     self._world.errors.append(f"a merge lock on {node.name} outlasts its time limit")
+                if key in self._aborted:
+                    self._world.errors.append(f"an aborted transaction has a merge lock on {node.name} again")
+            if any((node.id, node.driver.term, each) in self._aborted for each in node.service._coordinator.voted):
+                self._world.errors.append(f"{node.name} has accepted the vote of an aborted transaction")
+            if not self._is_calm and self._operator_rng.random() < END_PROBABILITY:
+                node.loop.call_soon(self._end_holder, node)
         if self._running:
             self._world.after(SAMPLE_SECONDS, self._sample_locks)
+
+    def _end_holder(self, node: SimNode) -> None:
+        """Do what `raftstorage clients end` does, for the client of a commit in progress."""
+        commits = node.service._coordinator.commits_in_progress()
+        if not commits:
+            return
+        transaction_id, commit = self._operator_rng.choice(list(commits.items()))
+        session = commit.holder.owner
+        if not isinstance(session, ClientSession) or not node.service.clients.disconnect(session.client.id):
+            return
+        self._world.counts[f"holders ended in their {commit.phase}"] += 1
+        if commit.is_abortable:
+            self._aborted.add((node.id, node.driver.term, transaction_id))
 
     async def _run_client(self, client: SimClient, *, is_large: bool) -> None:
         await client.open()

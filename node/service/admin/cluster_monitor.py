@@ -169,6 +169,8 @@ def _redact(status: NodeStatus) -> NodeStatus:
         peer.address = peer.problem = ""
     for hold in reply.holds:
         hold.CopyFrom(pb.Hold(seconds=hold.seconds, left=hold.left, waiting=hold.waiting, oid=hold.oid))
+    for commit in chain.from_iterable(each.blocking_commits for each in reply.databases):
+        commit.ClearField("client")
     for contended in chain(reply.contended, *(each.contended for each in reply.databases)):
         contended.ClearField("class_name")
     if reply.HasField("tier"):

@@ -3,6 +3,7 @@
 import contextlib
 import io
 import itertools
+import json
 import pickle
 import threading
 from concurrent.futures import ThreadPoolExecutor
@@ -16,6 +17,8 @@ from raftstorage.client import open as open_database
 from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.node.transactions import merge_locks
 from raftstorage.node.transactions.coordinator import Coordinator
+from raftstorage.ops.cli import app
+from typer.testing import CliRunner
 from ZODB.Connection import TransactionMetaData
 from ZODB.POSException import ConflictError
 from ZODB.tests.StorageTestBase import zodb_pickle
@@ -160,6 +163,30 @@ def test_a_failed_merge_holds_no_lock_until_the_abort(shared_nodes, stack, monke
         storage.tpc_vote(metadata)
     (storage.tpc_finish if votes_again else storage.tpc_abort)(metadata)
     assert rival.read() == 300 + votes_again
+
+
+def test_an_operator_sees_a_merge_lock_and_aborts_its_transaction(shared_nodes, stack, has_waiter):
+    def run(*words):
+        return json.loads(CliRunner().invoke(app, [*words, "--json"]).stdout)
+
+    def end_holder():
+        saved = rival.start()
+        assert has_waiter.wait(60)
+        for where in location, shared_nodes.addresses:
+            (commit,) = [each for node in run("status", where)["nodes"] for each in node["blocking_commits"]]
+            assert (commit["database"], commit["phase"]) == (location.rpartition("/")[2], "resend")
+        (holder,) = [each for each in run("clients", location)["clients"] if each["blocking_commits"]]
+        assert (holder["id"], holder["holds"]) == (commit["client"]["id"], [])
+        ended.append(run("clients", "end", holder["id"], "--cluster", location))
+        saved.result(60)
+
+    location, ended = create_database(shared_nodes), []
+    storage, metadata, rival = begin_late_commit(stack, location)
+    _merging.steps = [rival.add, end_holder]
+    with pytest.raises(ConflictError, match="an operator ended"):
+        storage.tpc_vote(metadata)
+    storage.tpc_abort(metadata)
+    assert (ended[0]["aborted"], ended[0]["too_late"], rival.read()) == (1, 0, 300)
 
 
 def test_a_slow_merge_commits_after_its_lease_has_doubled(shared_nodes, stack, lease_patch):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from unittest import mock
 
 import grpc
 import pytest
@@ -83,11 +84,36 @@ def test_holders_and_waiters_are_reported_and_disconnecting_releases_locks() -> 
                 hold.client.name,
             )
             assert env.service.clients.disconnect("2f" * 16) is None
-            assert env.service.clients.disconnect("1f" * 16) == 1
+            assert env.service.clients.disconnect("1f" * 16) == (1, 0)
             assert (await old.answer(waits)).HasField("vote")
             assert await hung.code() is grpc.StatusCode.UNAVAILABLE
             again = await connected(env.connect(), **ME)
             failure = (await again.ask(finish=pb.Finish(transaction_id=A))).failure
             assert (failure.reason, failure.oid) == (pb.CONFLICT, b"")
+
+    asyncio.run(work())
+
+
+def test_a_commit_in_replication_is_listed_and_too_late_to_abort_even_after_a_reconnection() -> None:
+    async def work() -> None:
+        async with world() as env:
+            holder, other = env.connect(), env.connect()
+            await holder.hello(**ME)
+            await other.hello()
+            await holder.ask(vote=vote(A, 1))
+            await other.send(vote=vote(B, 1))
+            await other.ask(size=pb.Size())  # by then the vote has arrived
+            with mock.patch.object(env.driver, "propose", return_value=1000):  # a mock log that never commits
+                await holder.send(finish=pb.Finish(transaction_id=A))
+                await holder.ask(size=pb.Size())
+            for _ in range(2):
+                listed = {each.client.id: each for each in env.service.clients.connected(Caller())}
+                (commit,) = listed["1f" * 16].blocking_commits
+                assert (commit.phase, commit.waiting, listed["1f" * 16].holds) == ("replication", 1, [])
+                assert listed["0" * 32].waits[0].holder.id == "1f" * 16
+                assert env.service.clients.disconnect("1f" * 16) == (0, 1)
+                await holder.code()
+                holder = env.connect()
+                await holder.hello(**ME)
 
     asyncio.run(work())

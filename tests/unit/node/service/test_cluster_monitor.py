@@ -30,6 +30,7 @@ def status(node_id: int) -> pb.StatusReply:
     reply.holds.add(client=client, user="abab", seconds=9, waiting=1, class_name="abab")
     reply.contended.add(class_name="abab", conflicts=1000, share=0.9)
     reply.databases.add(name="1", copies=reply.copies).contended.add(class_name="abab")
+    reply.databases[0].blocking_commits.add(client=client, phase="resend", waiting=1, wait_seconds=9)
     for peer in MEMBERS.keys() - {node_id}:
         reply.peers.add(node_id=peer, address=MEMBERS[peer], connected=True)
     return reply

@@ -303,7 +303,8 @@ class CommitMachine(RuleBasedStateMachine):
             )
             txn.state = txn.state if reply.unheard else "over"
         elif reply.kind == "vote":
-            assert kind == "vote" or reason in RETRYABLE | {pb.STALE_TID}
+            ended = reason == pb.CONFLICT and not response.failure.oid  # by an operator
+            assert kind == "vote" or ended or reason in RETRYABLE | {pb.STALE_TID}
             if is_latest and txn.state == "voting":
                 conflicts = bool(response.vote.conflicts)
                 txn.state = "new" if kind == "failure" else "conflict" if conflicts else "voted"

@@ -94,6 +94,7 @@ def test_only_a_vote_that_can_merge_again_keeps_its_objects(leader, has_merged, 
 ENDINGS = {
     "abort": (lambda leader: leader.coordinator.abort(A, NOW), "accepted"),
     "session": (lambda leader: leader.coordinator.on_session_closed(A, NOW), "accepted"),
+    "operator": (lambda leader: leader.coordinator.abort_votes_of(A, NOW), "accepted"),
     "lease": (lambda leader: leader.coordinator.tick(NOW + 1), "accepted"),
     "other objects": (lambda leader: leader.ask(A, leader.current(2)), "accepted"),
     "leader change": (lambda leader: leader.coordinator.on_leadership_lost(), "NOT_LEADER"),
@@ -179,17 +180,107 @@ def test_each_client_that_froze_while_it_waited_delays_the_others_by_a_second(in
     assert [*map(state, frozen), state(healthy)] == ["conflicts"] * 3 + ["accepted"]
 
 
-def test_a_merge_lock_is_not_counted_or_reported_as_a_transaction():
+def test_a_merge_lock_is_not_counted_or_reported_as_a_vote():
     expired, budgets = [], Budgets()
     leader = Leader(on_expired=expired.append, budgets=budgets)
     coordinator = leader.coordinator
     leader.ask(A, change(1))
     rival = leader.vote(B, leader.current(1))
     assert (coordinator.voted, coordinator.blocking_votes(), budgets.voted.items) == ({}, {}, 0)
-    assert (coordinator.abort_votes_of(A, NOW), coordinator.is_in_progress(A)) == (0, False)
+    assert not coordinator.is_in_progress(A)
     assert state(rival) == "waiting"
     coordinator.tick(NOW + 1)
     assert (state(rival), expired) == ("accepted", [])
+
+
+def send_commit(leader, transaction):
+    responses = []
+    bodies, body = split_transaction(transaction, [1])
+    parts, header = collect_parts(A, bodies, body), pb.Transaction.FromString(body)
+    leader.coordinator.begin(PendingTransaction(A, A, header, body, responses.append, False, parts), NOW)
+    return responses
+
+
+def complete_check(leader):
+    while leader.coordinator.has_deferred_work:
+        leader.coordinator.advance(NOW)
+
+
+def vote_again(leader):
+    responses = leader.ask(A, leader.current(1, 2))
+    complete_check(leader)
+    return responses
+
+
+#: How a holder of a merge lock continues, the phase that it is then reported in, and whether it can be aborted.
+HOLDER_STATES = {
+    "merging": (lambda leader: None, "resend", True),
+    "vote in check": (lambda leader: leader.ask(A, leader.current(1, 2)), "check", True),
+    "voted": (vote_again, None, True),
+    "commit in check": (lambda leader: send_commit(leader, leader.current(1, 2)), "check", False),
+    "finished": (lambda leader: (vote_again(leader), leader.finish(A)), "replication", False),
+    "joining": (
+        lambda leader: (
+            vote_again(leader),
+            leader.coordinator.finish(A, NOW, [].append, pb.Joint(id=C, participants=2)),
+        ),
+        "replication",
+        False,
+    ),
+}
+
+
+@pytest.fixture(params=[1, 1000], ids=["coarse", "fine"])
+def holding(request, monkeypatch):
+    """A leader whose checks take several steps, and on which A has a merge lock."""
+    monkeypatch.setattr(pending, "COARSE_LOCK_THRESHOLD", request.param)
+    leader = Leader(in_parts=True, limits=CoordinatorLimits(slice_objects=1))
+    responses = leader.ask(A, change(1, 2))
+    complete_check(leader)
+    assert state(responses) == "conflicts"
+    return leader
+
+
+@pytest.mark.parametrize("holder_state", HOLDER_STATES)
+def test_an_operator_sees_every_holder_and_aborts_it_until_its_second_phase(holding, holder_state):
+    proceed, phase, is_abortable = HOLDER_STATES[holder_state]
+    coordinator = holding.coordinator
+    rival = holding.vote(B, holding.current(1))
+    proceed(holding)
+    commits = coordinator.commits_in_progress().values()
+    found = [(each.holder.owner, each.phase, each.is_abortable, len(each.waiters)) for each in commits]
+    assert found == ([(A, phase, is_abortable, 1)] if phase else [])
+    assert bool(coordinator.blocking_votes()) == (phase is None)
+    assert coordinator.abort_votes_of(C, NOW) == 0
+    assert coordinator.abort_votes_of(A, NOW) == is_abortable
+    assert state(rival) == ("accepted" if is_abortable else "waiting")
+
+
+@pytest.mark.parametrize("holder_state", [name for name, row in HOLDER_STATES.items() if row[2]])
+@pytest.mark.parametrize("sequel", ["vote", "finish", "commit", "leader change"])
+def test_an_abort_refuses_votes_and_finishes_but_no_commit(holding, holder_state, sequel):
+    HOLDER_STATES[holder_state][0](holding)
+    holding.coordinator.abort_votes_of(A, NOW)
+    holding.coordinator.on_session_closed(A, NOW)
+    assert holding.coordinator.is_idle
+    if sequel == "vote":
+        assert [state(vote_again(holding)), state(vote_again(holding))] == ["CONFLICT"] * 2
+    elif sequel == "finish":
+        assert state(holding.finish(A)) == "CONFLICT"
+    elif sequel == "commit":
+        responses = send_commit(holding, holding.current(1, 2))
+        complete_check(holding)
+        holding.apply()
+        assert responses[0].HasField("committed")
+    else:
+        holding.coordinator.on_leadership_lost()
+        assert state(vote_again(holding)) == "accepted"
+
+
+def test_a_repeated_request_does_not_restart_the_reported_wait(holding):
+    for seconds in 0, 0.5:
+        holding.vote(B, holding.current(1), NOW + seconds)
+    assert [each.waiting_since for each in holding.coordinator.commits_in_progress()[A].waiters] == [NOW]
 
 
 def test_a_merge_lock_does_not_delay_the_owner_of_the_write_hold(leader):

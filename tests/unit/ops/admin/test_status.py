@@ -192,6 +192,27 @@ def test_a_client_that_blocks_others_is_reported() -> None:
     assert found.advice.endswith("To release it now: raftstorage clients end 1f1f1f1f")
 
 
+@pytest.mark.parametrize("is_selected", [False, True])
+def test_a_commit_that_blocks_others_is_only_a_notice(is_selected: bool) -> None:
+    statuses = [node(1, "leader", 1), node(2, "follower", 1), node(3, "follower", 1)]
+    reply = statuses[0].reply
+    assert reply is not None
+    database = reply.selected if is_selected else reply.databases.add()
+    database.name = "shop"
+    client = pb.Client(id="1f" * 16, name="rebuild")
+    database.blocking_commits.add(client=client, phase="check", objects=40_000, waiting=2, wait_seconds=15)
+    database.blocking_commits.add(client=client, phase="resend", objects=1, waiting=1, wait_seconds=0.5)
+    found = as_json(statuses)
+    assert (found["health"], diagnose(statuses)) == ("healthy", [])
+    assert [each for each in found["notices"] if "committing" in each] == [
+        'database shop: client "rebuild" is committing 40,000 objects (phase: check), and 2 transactions have '
+        "waited for up to 15 s. The wait ends with that commit"
+    ]
+    listed = found["nodes"][0]["blocking_commits"][0]
+    assert (listed["database"], listed["client"]["id"], listed["phase"]) == ("shop", client.id, "check")
+    assert found["nodes"][0]["holds"] == []
+
+
 def test_a_conflict_hot_spot_is_reported_above_both_thresholds() -> None:
     statuses = [node(1, "leader", 1), node(2, "follower", 1), node(3, "follower", 1)]
     assert statuses[0].reply is not None
