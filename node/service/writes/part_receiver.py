@@ -105,7 +105,8 @@ class PartReceiver:
                     begun = now()
                     with self._guard():
                         await spool.flush()
-                    self.assembler.on_spool_flushed(session, part.transaction_id)
+                    if self.assembler.on_spool_flushed(session, part.transaction_id):
+                        session.put(pb.Event(ping=pb.Ping(advancing_ids=[part.transaction_id])))
                     self._coordinator.extend_join_timeouts(now() - begun)
         except OSError as error:
             rejection = self.assembler.reject(
