@@ -9,7 +9,8 @@ import pytest
 
 def deselect(config: pytest.Config, items: list[pytest.Item], is_left_out: Callable[[pytest.Item], bool]) -> None:
     """Remove the tests for which `is_left_out` is true from `items`, and report them as deselected."""
-    kept, left_out = [], []
+    kept: list[pytest.Item] = []
+    left_out: list[pytest.Item] = []
     for item in items:
         (left_out if is_left_out(item) else kept).append(item)
     config.hook.pytest_deselected(items=left_out)
