@@ -2,10 +2,10 @@
 
     python -m tests.bench.copies DIRECTORY OLD_PYTHON [--objects 15000] [--rounds 3] [--job NAME]... [--check]
 
-The jobs are `import` (with its comparison), `restore-dir`, `repozo` (its equivalent for ZEO), `restore-cluster`,
-`try` (a test restore), `export` and `writer`. The last is an import beside a client that commits to another
-database, with 10 ms between two commits. DIRECTORY keeps the generated source and its backups for the next run.
-Requires Linux.
+The jobs are `import` (with its comparison), `import-only`, `restore-dir`, `repozo` (its equivalent for ZEO),
+`restore-cluster`, `try` (a test restore), `export` and `writer`. The last is an import beside a client that
+commits to another database, with 10 ms between two commits. DIRECTORY keeps the generated source and its backups
+for the next run. Requires Linux.
 
 The site has Plone's scattered edits. With `--edit-interval 4`, they are in transactions that need fragments, and
 with 0 there are none. If OLD_PYTHON is empty, only this release runs.
@@ -46,7 +46,8 @@ from tests.bench.jobs import PROGRAMS, REPOZO_BACKUP, REPOZO_RESTORE, ReleaseClu
 from tests.bench.old_site_source import prepare_site
 from tests.support.throttled_volume import Volume, find_skip_reason, restart_with_own_mounts
 
-JOBS = ("import", "restore-dir", "repozo", "restore-cluster", "try", "export", "writer")
+JOBS = ("import", "import-only", "restore-dir", "repozo", "restore-cluster", "try", "export", "writer")
+JOBS_WITH_BACKUP = {"restore-dir", "restore-cluster", "try"}
 OBJECTS_PER_BLOB = 200
 WRITER_PAUSE_SECONDS = 0.01
 SAMPLE_SECONDS = 0.05
@@ -165,6 +166,10 @@ class Comparison:
             figures = self._import(python, cluster)
             self._check_digest("import", python, cluster.addresses)
         return figures
+
+    def _run_import_only(self, python: str, work: Path) -> Figures:
+        with self._start_nodes(python, work) as cluster:
+            return self._import(python, cluster, "--no-verify")
 
     def _run_restore_dir(self, python: str, work: Path) -> Figures:
         meter = LoopMeter()
@@ -288,7 +293,8 @@ def main(
         restart_with_own_mounts()
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(2))  # stop the nodes, and remove the volumes
     comparison = Comparison(directory.resolve(), objects, edit_interval, nodes, rate, checks_digests=check)
-    comparison.prepare_backup(old_python or sys.executable)
+    if JOBS_WITH_BACKUP.intersection(job or JOBS):
+        comparison.prepare_backup(old_python or sys.executable)
     if "repozo" in (job or JOBS):
         comparison.prepare_repozo()
     print(f"Revisions: {comparison.totals.records:,}\n")
