@@ -26,6 +26,7 @@ from raftstorage.node.transactions.joint import JointCommits
 from raftstorage.node.transactions.oids import MAX_WAITING
 from raftstorage.node.transactions.part_memory import MAX_INDEX_BYTES
 from raftstorage.node.transactions.reservations import MAX_RESERVATIONS
+from raftstorage.node.transactions.spooling import SpoolLock
 
 TICK_SECONDS = 0.05
 
@@ -112,7 +113,7 @@ class SharedResources:
         self.budgets = Budgets()
         self.joint_commits = JointCommits(driver.propose)
         self.pack_slices = PackSlices()
-        self.spool_lock = asyncio.Lock()
+        self.spool_lock = SpoolLock()
         self.tier_reader = TierReader(limits.blob_store)
         self.drain_rate = DrainRate()
         self.ticker = Ticker(tick_seconds, lambda now: self.drain_rate.tick(now, driver.backlog.items > 0))

@@ -83,6 +83,12 @@ class SyncedSpool:
             raise EngineWriteError(f"cannot sync a large transaction in {self._directory}: {error}") from error
 
 
+class SpoolLock(asyncio.Lock):
+    """Lets a node flush one batch at a time. `flush_count` grows for as long as the disk serves its waiters."""
+
+    flush_count = 0
+
+
 class StreamPauses:
     """The sessions whose streams the leader does not read while it flushes one of their spools.
 

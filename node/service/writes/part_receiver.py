@@ -20,7 +20,7 @@ from raftstorage.node.service.writes.quota import QuotaGuard
 from raftstorage.node.transactions.coordinator import Coordinator
 from raftstorage.node.transactions.errors import failure, not_leader
 from raftstorage.node.transactions.parts import PartAssembler, PartLimits, TransactionParts, spool_failure
-from raftstorage.node.transactions.spooling import StreamPauses, SyncedSpool
+from raftstorage.node.transactions.spooling import SpoolLock, StreamPauses, SyncedSpool
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.util.files import Spool
 
@@ -40,7 +40,7 @@ class PartReceiver:
         driver: DatabaseDriver,
         quota: QuotaGuard,
         budgets: Budgets,
-        spool_lock: asyncio.Lock,
+        spool_lock: SpoolLock,
     ) -> None:
         self._coordinator = coordinator
         self._limits = limits = node.limits
@@ -105,8 +105,8 @@ class PartReceiver:
                     begun = now()
                     with self._guard():
                         await spool.flush()
-                    if self.assembler.on_spool_flushed(session, part.transaction_id):
-                        session.put(pb.Event(ping=pb.Ping(advancing_ids=[part.transaction_id])))
+                    self._spool_lock.flush_count += 1
+                    self.assembler.on_spool_flushed(session, part.transaction_id)
                     self._coordinator.extend_join_timeouts(now() - begun)
         except OSError as error:
             rejection = self.assembler.reject(
