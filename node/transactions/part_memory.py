@@ -6,7 +6,8 @@ which slows its client, but refuses nothing.
 An index cannot be spooled, so the indexes have a higher limit of their own. Above that limit, the database's
 youngest transactions are rejected. The oldest therefore completes, however often the others start over.
 
-The node's databases share both limits as `budgets.py` describes.
+The node's databases share both limits as `budgets.py` describes. A database's only transaction has to leave less
+room for others, so that no neighbouring database can get the largest ordinary transaction refused.
 """
 
 from __future__ import annotations
@@ -25,6 +26,8 @@ MAX_INDEX_BYTES = 512 << 20
 TRANSACTION_OVERHEAD_BYTES = 256 << 10
 #: Data is not worth a sync of its own while the transaction's index is more than this many times as large.
 MAX_INDEX_TO_DATA_RATIO = 16
+#: A database's only transaction leaves this fraction of its index's size free for other databases.
+SOLE_INDEX_RESERVE = 1 / 8
 
 Key = TypeVar("Key")
 
@@ -74,7 +77,12 @@ class PartMemory(Generic[Key]):
 
     def find_transaction_to_reject(self) -> Key | None:
         """Return the youngest transaction if the indexes exceed their limit, otherwise None."""
-        return next(reversed(self._charges), None) if self._indexes.charged.bytes > MAX_INDEX_BYTES else None
+        indexes, limit = self._indexes, MAX_INDEX_BYTES
+        if len(self._charges) == 1 and indexes.budget.is_shared:
+            is_full = indexes.budget.bytes + SOLE_INDEX_RESERVE * indexes.bytes > limit
+        else:
+            is_full = indexes.charged.bytes > limit
+        return next(reversed(self._charges), None) if is_full else None
 
     def _subtract(self, charge: _Charge) -> None:
         self._total.remove(charge.data_bytes + charge.index_bytes)

@@ -1,10 +1,12 @@
 """The memory of unfinished parts: data moves to the spool above the budget, and only indexes cause refusals."""
 
+import asyncio
+import random
 import tracemalloc
 
 import pytest
 from raftstorage.node.replica.budgets import Budgets
-from raftstorage.node.transactions import part_memory, parts
+from raftstorage.node.transactions import part_memory, parts, spooling
 from raftstorage.node.transactions.parts import PartAssembler, PartLimits, SerialMap
 from raftstorage.proto import storage_pb2 as pb
 
@@ -121,6 +123,87 @@ def test_transactions_whose_indexes_do_not_fit_together_all_complete(budgets):
             if sent[each] == count:
                 assert len(assembler.take(OWNER, each, sent.pop(each))) == count
     assert (sent, reasons) == ({}, {None, pb.BUSY})
+
+
+#: The parts of `send_scattered` that take the same share of the limit as 20 million adjacent oids.
+LARGEST_ORDINARY_PARTS = 42
+
+
+@pytest.mark.parametrize("budgets", [True], indirect=True)
+@pytest.mark.parametrize("transactions", [1, 3], ids=["one transaction", "three transactions"])
+def test_no_neighbouring_database_gets_the_largest_ordinary_transaction_refused(budgets, transactions):
+    neighbour, assembler = PartAssembler(LIMITS, budgets=budgets), PartAssembler(LIMITS, budgets=budgets)
+    for number in range(48 // transactions):
+        for each in (A, B, C)[:transactions]:
+            assert send_scattered(neighbour, each, number) is None
+    for number in range(LARGEST_ORDINARY_PARTS):
+        assert send_scattered(assembler, A, number) is None
+
+
+@pytest.mark.parametrize("budgets", [True], indirect=True)
+def test_two_databases_leave_room_for_the_index_of_a_third(budgets):
+    for assembler in [PartAssembler(LIMITS, budgets=budgets) for _ in range(2)]:
+        count = 0
+        while send_scattered(assembler, A, count) is None:
+            count += 1
+        for number in range(count):
+            assert send_scattered(assembler, A, number) is None
+    third = PartAssembler(LIMITS, budgets=budgets)
+    assert [send_scattered(third, A, number) for number in range(4)] == [None] * 4
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_random_parts_are_read_back_as_sent_and_stay_within_the_limits(budgets, monkeypatch, tmp_path, seed):
+    """The model is the list of each attempt's records. Batches are flushed late, as behind other sessions."""
+    monkeypatch.setattr(parts, "MAX_IN_MEMORY_BYTES", 4 * RECORD_BYTES)
+    monkeypatch.setattr(spooling, "BATCH_BYTES", 3 * RECORD_BYTES)
+    monkeypatch.setattr(spooling, "sync", lambda descriptor: None)
+    rng, sent, outcomes = random.Random(seed), {}, set()
+
+    def add_part(assembler, transaction_id, attempt):
+        oids = range(30 * len(attempt), 30 * len(attempt) + rng.choice([1, 30]))
+        data = rng.randbytes(rng.randrange(2 * RECORD_BYTES) // len(oids))
+        records = [pb.NewRecord(oid=oid(256 * each), data=data) for each in oids]
+        if reason := send(assembler, transaction_id, len(attempt), records=records):
+            assert reason in (pb.BUSY, pb.TOO_LARGE)
+            del sent[assembler, transaction_id]
+        attempt.append(records)
+        outcomes.add(reason)
+
+    def vote(assembler, transaction_id):
+        attempt = sent.pop((assembler, transaction_id))
+        received = assembler.take(OWNER, transaction_id, len(attempt))
+        if isinstance(received, pb.Failure):
+            assert received.reason == pb.BUSY, "it gave way to an older transaction"
+            return
+        commands = [pb.Command.FromString(received.command(number, oid(9))) for number in range(len(attempt))]
+        assert [pb.Transaction.FromString(each.fragment.transaction).records[:] for each in commands] == attempt
+        outcomes.add("read back")
+
+    async def run():
+        assemblers = [
+            PartAssembler(LIMITS, lambda: spooling.SyncedSpool(tmp_path), budgets)
+            for _ in range(1 + budgets.is_shared)
+        ]
+        for _ in range(600):
+            key = assembler, transaction_id = rng.choice(assemblers), bytes([rng.randrange(8)]) * 16
+            if (spool := assembler.find_spool_to_flush(OWNER, transaction_id)) is not None:
+                await spool.flush()
+                assembler.on_spool_flushed(OWNER, transaction_id)
+            step = rng.random()
+            if step < 0.08 and key in sent:
+                vote(*key)
+            elif step < 0.1:
+                sent.pop(key, None)  # the next part starts over
+            else:
+                add_part(*key, sent.setdefault(key, []))
+            assert budgets.part_indexes.bytes <= INDEX_BYTES
+        for assembler in assemblers:
+            assembler.on_session_closed(OWNER)
+
+    asyncio.run(run())
+    assert outcomes >= {None, pb.BUSY, "read back"}
+    assert budgets.parts.bytes == budgets.part_memory.bytes == budgets.part_indexes.bytes == 0
 
 
 @pytest.mark.parametrize("stride", [1, 20, 256])
