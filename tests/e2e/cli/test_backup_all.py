@@ -47,6 +47,15 @@ def read_all(nodes: str) -> dict[str, tuple[str, ...]]:
     return {each.name: read_entries(f"{nodes}/{each.name}") for each in Catalog(nodes).list().databases}
 
 
+def test_a_test_restore_with_all_fails_for_a_copy_without_cuts(addresses: str, tmp_path: Path) -> None:
+    run("backup", location := tmp_path / "backup", "--cluster", addresses, "--all")
+    for cut in location.glob("CUT-*"):
+        cut.unlink()
+    assert "no point in time" in run("restore", location, "--all", "--dir", tmp_path / "all", status=1)
+    assert "no point in time" in run("backup", "try", location, "--all", status=1)
+    assert "with --storage" in run("backup", "try", location)
+
+
 def test_a_single_backup_is_continued_with_all_and_restored_into_a_directory(
     addresses: str, tmp_path: Path
 ) -> None:
