@@ -6,6 +6,7 @@ The machines are mocks, and run no nodes. `tests.campaigns.systemd --choices` ha
 from __future__ import annotations
 
 import re
+import tomllib
 
 import pytest
 
@@ -150,6 +151,33 @@ def test_a_restore_continues_once_the_files_have_left_a_mount_point(machines, tm
     assert [path.name for path in volume.iterdir()] == ["lost+found"]
     assert not list_nodes_with_data(machines)
     assert len(list(tmp_path.glob(f"node-*/{DATA}.*/log"))) == len(ALL_NODES)
+
+
+def link_data_directory(machine):
+    """Move a machine's data to another disk, which is no mount point itself, and leave a symbolic link."""
+    (machine / DATA).symlink_to((machine / DATA).rename(machine / "disk"))
+
+
+def test_a_restore_keeps_a_linked_data_directory_on_its_disk(machines, tmp_path):
+    link_data_directory(machine := tmp_path / "node-3")
+    assert_stops(machines, RESTORE[1], "or a link")
+    (move_files,) = read_blocks(OPERATIONS, "If a check stops a procedure")
+    assert type_commands(machines, move_files + RESTORE[1]) == (0, "")
+    assert (machine / DATA).resolve() == machine / "disk"
+    assert not list_nodes_with_data(machines)
+
+
+def test_a_recovery_copies_the_files_of_a_linked_data_directory(machines, tmp_path):
+    link_data_directory(machine := tmp_path / "node-1")
+    assert type_commands(machines, f"recover='rmdir disk/log #'\n{RECOVERY[1]}") == (0, "")
+    assert len(list(machine.glob(f"{DATA}.*/log"))) == 1
+
+
+def test_a_secondary_follows_if_the_file_has_no_final_newline(machines, tmp_path):
+    (tmp_path / "node.toml").write_text(PRINTED.rstrip())
+    (tmp_path / "node-4").mkdir()
+    assert type_commands(machines, SECONDARY[0]) == (0, "")
+    assert tomllib.loads((tmp_path / "secondary/node.toml").read_text())["follow"] == "backup:s3://backups/site"
 
 
 def test_a_restore_uses_the_operators_data_directory(machines, tmp_path):
