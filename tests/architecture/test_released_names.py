@@ -19,7 +19,8 @@ def test_every_released_name_is_still_offered() -> None:
     assert {row.split()[0] for row in released} == KINDS
     # In this process, other tests have registered metrics and patched classes.
     offered = subprocess.check_output([sys.executable, "-m", names.__name__], cwd=ROOT, text=True)
-    assert names.find_missing(released, set(offered.splitlines())) == []
+    missing = names.find_missing(released, set(offered.splitlines()))
+    assert not missing, "\n".join(["keep these released names working, for example as aliases:", *missing])
 
 
 @pytest.mark.parametrize(
