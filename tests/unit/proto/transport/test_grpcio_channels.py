@@ -8,7 +8,10 @@ import socket
 import struct
 import subprocess
 import sys
+import threading
 from contextlib import AsyncExitStack, closing, suppress
+from functools import partial
+from unittest.mock import Mock
 
 import grpc.aio
 import pytest
@@ -255,6 +258,46 @@ def test_a_change_is_repeated_only_if_a_goaway_excludes_it(
     with pytest.raises(CommandError, match="not a voter" if is_repeated else "check `raftstorage member list`"):
         call_leader([shared_nodes.addresses], 60, "TransferLeader", pb.TransferLeaderRequest(to_node=2))
     assert len(copies) == (3 if is_repeated else 1)
+
+
+@pytest.mark.parametrize("closes", [True, False])
+def test_a_call_that_outlives_its_connection_is_ended(monkeypatch, closes):
+    """A mock of grpcio's endless retries after an early GOAWAY, which are a race and would exhaust the memory."""
+    monkeypatch.setattr(grpcio_channels, "_CALL_END_TIMEOUT_SECONDS", 0.1)
+    open_blocking, ended_by_close = grpc.insecure_channel, []
+
+    def open_stuck_channel(*arguments):
+        channel, closed = open_blocking(*arguments), threading.Event()
+
+        def call_until_closed(method, *arguments):
+            with suppress(grpc.RpcError):
+                channel.unary_unary(method)(b"")
+            ended_by_close.append(closed.wait(20))
+            raise ValueError("Cannot invoke RPC on closed channel!")
+
+        return Mock(
+            unary_unary=lambda method, *_: Mock(with_call=partial(call_until_closed, method)),
+            close=lambda: (channel.close(), closed.set()),
+        )
+
+    async def greet(reader, writer):
+        with closing(writer), suppress(OSError):
+            await reader.read(1000)
+            writer.writelines(http2.Http2Connection(is_server=True, max_message_bytes=1000).outgoing)
+            if closes:
+                writer.write_eof()
+            await reader.read()
+
+    async def work():
+        async with await asyncio.start_server(greet, "127.0.0.1", 0) as server:
+            address = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
+            await open_admin_channel({address: None}, None, 60 if closes else 1)
+
+    monkeypatch.setattr(grpc, "insecure_channel", open_stuck_channel)
+    with pytest.raises(grpc.aio.AioRpcError) as failed:
+        asyncio.run(work())
+    assert failed.value.code() in (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.DEADLINE_EXCEEDED)
+    assert set(ended_by_close) == {True}
 
 
 @pytest.mark.parametrize("greeting", [b"HTTP/1.1 400 Bad Request\r\n\r\n", b"SSH-2.0-OpenSSH_9.2\r\n", b"?"])
