@@ -108,24 +108,30 @@ class SlowVolumes(Condition):
 
 
 class CleanedTmpdir(Condition):
-    """A cleaner deletes the empty directories in TMPDIR, and ignores their locks, as tmpreaper does."""
+    """A cleaner deletes the empty directories in TMPDIR, and ignores their locks, as tmpreaper does.
+
+    It starts once the operation sends data. Before its first temporary file, a job would choose another directory.
+    """
 
     last_calls = ("upload",)
 
     def configure(self, stage: Stage) -> None:
         self._has_cleaned, stopped = threading.Event(), threading.Event()
-        cleaner = threading.Thread(target=self._clean, args=(stage.temporary, stopped))
+        cleaner = threading.Thread(target=self._clean, args=(stage, stopped))
         cleaner.start()
         stage.stack.callback(cleaner.join)
         stage.stack.callback(stopped.set)
+        stage.stack.callback(stage.is_sending.set)
 
-    def _clean(self, temporary: Path, stopped: threading.Event) -> None:
-        while not stopped.wait(CLEANING_INTERVAL_SECONDS):
-            for parent, names, _ in os.walk(temporary, topdown=False):
+    def _clean(self, stage: Stage, stopped: threading.Event) -> None:
+        stage.is_sending.wait()
+        while not stopped.is_set():
+            for parent, names, _ in os.walk(stage.temporary, topdown=False):
                 for name in names:
                     with suppress(OSError):  # the directory is not empty
                         Path(parent, name).rmdir()
             self._has_cleaned.set()
+            stopped.wait(CLEANING_INTERVAL_SECONDS)
 
     def end(self, stage: Stage) -> None:
         self._has_cleaned.clear()

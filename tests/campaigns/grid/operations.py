@@ -306,15 +306,17 @@ class Backup(Operation):
     location = "s3://bucket/backup"
 
     def configure(self, stage: Stage) -> None:
-        bucket = Bucket(BUCKET_DELAY_SECONDS)
-        bucket.is_listing_delayed = lambda: not stage.is_sending.is_set()  # holds the job until the run begins
-        self._variables = stage.stack.enter_context(serve_bucket(bucket))
+        self._bucket = Bucket(BUCKET_DELAY_SECONDS)
+        self._bucket.is_listing_delayed = lambda: True  # holds the job until the run begins
+        self._variables = stage.stack.enter_context(serve_bucket(self._bucket))
         stage.cluster.arguments += ["--backup", self.location, "--backup-try-every", "0", "--verify-every", "0"]
         for variables in stage.cluster.variables:
             variables.update(self._variables)
             stage.slow_down(variables, [self._variables["AWS_ENDPOINT_URL"].removeprefix("http://")])
 
     def run(self, stage: Stage) -> None:
+        self._bucket.is_listing_delayed = lambda: False
+        self._wait_until(lambda: any("/blobs/" in name for name in list(self._bucket.files)))
         stage.is_sending.set()
         self._wait_until(lambda: self._has_saved(stage, stage.reference.last_tid))
 
