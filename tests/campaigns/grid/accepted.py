@@ -21,7 +21,6 @@ class Acceptance(NamedTuple):
 ACCEPTED = (
     Acceptance("pack", ("live-site",), "seconds", "a pack yields to loads", "0.13.0"),
     Acceptance("verify", ("live-site",), "seconds", "verify yields to loads", "0.13.0"),
-    Acceptance("backup", ("live-site",), "seconds", "a backup yields to loads", "0.13.0"),
     Acceptance("undo", (), "TMPDIR MB", "an undo spools its records twice, to save memory", "0.13.0"),
 )
 

@@ -117,6 +117,7 @@ def test_plugin_does_not_import_the_client_in_other_projects(tmp_path: Path) -> 
     (tmp_path / "test_others.py").write_text(
         "import sys\n"
         "def test():\n"
-        "    assert [name for name in sys.modules if 'raftstorage' in name] == ['pytest_raftstorage']\n"
+        "    assert [name for name in sys.modules if name.startswith('raftstorage')] == []\n"
+        "    assert 'pytest_raftstorage' in sys.modules\n"
     )
     assert "1 passed" in run(tmp_path)
