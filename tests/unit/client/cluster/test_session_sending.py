@@ -56,7 +56,7 @@ def test_a_probe_behind_the_parts_of_a_transaction_gets_more_time(connection, pa
 @pytest.mark.parametrize("sent", range(4))
 def test_a_large_call_can_be_cancelled_until_its_last_request(connection, sent):
     call = Call("commit", pb.Commit(), [b"first", b"second"])
-    multipart = MultipartCall(call, Mock(), connection._expect, connection._forget)
+    multipart = MultipartCall(call, Mock(), connection._expect, connection._forget, set())
     for _ in range(sent):
         multipart.next()
     assert multipart.cancel() is (sent < 3) and multipart.done
