@@ -22,6 +22,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+import psutil
 import pytest
 from hypothesis import HealthCheck, settings
 from hypothesis.internal.conjecture import providers
@@ -358,6 +359,17 @@ def start_cluster(disk_directory: Path) -> Iterator[Callable[..., LocalCluster]]
         yield start
 
 
+def _kill_with_children(cluster: LocalCluster, i: int) -> None:
+    """Kill a node. Its check of a snapshot could otherwise create files while the directory is being deleted."""
+    children = []
+    with contextlib.suppress(psutil.NoSuchProcess):
+        children = psutil.Process(cluster.pid(i)).children(recursive=True)
+    cluster.kill(i)
+    for child in children:
+        with contextlib.suppress(psutil.NoSuchProcess):
+            child.kill()
+
+
 def _kill_and_check_logs(cluster: LocalCluster) -> None:
     """Kill the nodes, and fail the test if a node logged a traceback.
 
@@ -365,7 +377,7 @@ def _kill_and_check_logs(cluster: LocalCluster) -> None:
     """
     for i in range(len(cluster)):
         if cluster.is_running(i):
-            cluster.kill(i)
+            _kill_with_children(cluster, i)
         if not cluster.log_path(i).exists():
             continue
         log = cluster.log_path(i).read_text()
