@@ -9,7 +9,7 @@
 # names, so run your application as another service in this file, and connect to node-1:7441,node-2:7441,node-3:7441.
 
 x-node: &node
-  image: localhost/raftstorage:0.14.0
+  image: localhost/raftstorage:0.15.0
   pull_policy: never  # node-1 builds the image; it is on no registry
   restart: unless-stopped
   stop_grace_period: 60s
