@@ -12,6 +12,7 @@ from ZODB.blob import Blob
 from tests.campaigns.kubernetes import images, manual
 from tests.campaigns.kubernetes.machine import eventually
 from tests.campaigns.kubernetes.recovery import (
+    JOB_RESOURCES,
     backup_values,
     recover,
     restore_job,
@@ -84,6 +85,7 @@ def check_blob_store(objects: Release) -> None:
     """A blob is offloaded and read back. After a recovery, the manual's command adopts the store."""
     tiered = Release(objects.machine, "tiered")
     values = manual.manifest("blobStore:")
+    values["blobStore"]["resources"] = JOB_RESOURCES
     use_private_ca(values["blobStore"])
     content = os.urandom(1 << 20)
 

@@ -20,6 +20,8 @@ from tests.campaigns.kubernetes.release import NAMESPACE, Release
 from tests.unit.ops.backups.real_stores import seaweedfs
 
 HTTPS_PORT = 8443
+#: What docs/operations/sizing.md advises for the jobs, with blobs of a few MiB.
+JOB_RESOURCES = {"requests": {"ephemeral-storage": "1100Mi"}, "limits": {"memory": "1Gi"}}
 
 
 @contextmanager
@@ -159,7 +161,7 @@ def check_backup(objects: Release) -> None:
     good = now()
     with objects.root() as root:
         root["state"] = "bad"
-    values = {"backup": backup_values("objects")}
+    values = {"backup": backup_values("objects", resources=JOB_RESOURCES)}
     use_private_ca(values["backup"])
     values["backup"] |= manual.inline_values("encryptionSecretName: ")
     values["pack"] = {"days": 7, "schedule": "@yearly"}
@@ -167,7 +169,7 @@ def check_backup(objects: Release) -> None:
     _run_job(objects)
     assert "complete up to" in objects.job_log("backup-now")
     _run_job(objects, "try-now")
-    source = manual.manifest("restore:")["restore"] | {"at": good}
+    source = manual.manifest("restore:")["restore"] | {"at": good, "resources": JOB_RESOURCES}
     use_private_ca(source)
     assert restore(objects, "restored", source) == "good"
     assert "restored in" in objects.job_log("try-now")
