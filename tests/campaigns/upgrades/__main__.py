@@ -17,7 +17,7 @@ def main(
     old: Annotated[Path, typer.Argument(help="Checkout of the old release, with its .venv.")],
     new: Annotated[Path, typer.Argument(help="Checkout of the new release, with its .venv.")] = ROOT,
     tls: Annotated[bool, typer.Option("--tls", help="Use TLS for nodes and clients.")] = False,
-    jobs: Annotated[bool, typer.Option("--jobs", help="Back up, offload and replicate with OLD.")] = False,
+    jobs: Annotated[bool, typer.Option("--jobs", help="Also back up, offload, replicate and import.")] = False,
     clients: Annotated[int, typer.Option(min=1, help="Clients per release.")] = 2,
     commits: Annotated[int, typer.Option(min=1, help="Commits per release between two steps.")] = 20,
     seed: Annotated[int, typer.Option(help="Seed of the workload.")] = 0,

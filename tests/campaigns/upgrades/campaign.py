@@ -18,6 +18,7 @@ from raftstorage.proto.transport.tls import TLS_VARIABLE
 
 from tests.campaigns.nemesis.clients import Workload
 from tests.campaigns.upgrades.clients import BLOB, Task, TransactionTiming, content
+from tests.campaigns.upgrades.imports import Imports
 from tests.campaigns.upgrades.jobs import Jobs
 from tests.campaigns.upgrades.processes import MixedCluster, WorkloadProcess
 from tests.simulation.checks import CheckCounts
@@ -37,7 +38,8 @@ class Plan:
     """Parameters of a run.
 
     Each release's clients make `commits` commits between two steps. With `back`, the nodes are also downgraded, as
-    far as the feature level allows. With `jobs`, the old release also backs up, offloads and replicates.
+    far as the feature level allows. With `jobs`, the old release also backs up, offloads and replicates, and
+    both releases import.
     """
 
     old: Release
@@ -185,6 +187,7 @@ def run(plan: Plan, directory: Path, log: Log) -> Report:
         stack.enter_context(cluster)
         witness, blobs = _prepare_objects(cluster.addresses, rng)
         jobs = Jobs(stack, old, cluster.addresses, store, directory) if plan.jobs else None
+        imports = Imports(stack, (old, new), cluster.addresses, directory) if plan.jobs else None
         workloads = []
         for number, release in enumerate((old, new), 1):
             made = witness.objects
@@ -213,6 +216,8 @@ def run(plan: Plan, directory: Path, log: Log) -> Report:
             assert not twice, f"oids {twice} were allocated twice"
             witness.objects.allocated_oids |= seen.made
             turns.append((workload.release, seen.turns))
+        if imports is not None:
+            log(imports.check())
         if jobs is not None:
             log(jobs.check(TIMEOUT_SECONDS))
         campaign.same()

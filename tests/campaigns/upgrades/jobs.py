@@ -5,14 +5,13 @@ from __future__ import annotations
 import os
 import subprocess
 from contextlib import ExitStack, closing
-from hashlib import sha256
 from pathlib import Path
 
 from raftstorage.client import ClientStorage
 from raftstorage.client.backup.archive import Archive
 from raftstorage.client.backup.locations import open_store
 
-from tests.campaigns.upgrades.clients import BLOB
+from tests.campaigns.upgrades.history import Revision, list_revisions
 from tests.campaigns.upgrades.processes import MixedCluster
 from tests.support.ledger import run, run_json
 from tests.support.membership import eventually
@@ -64,15 +63,7 @@ class Jobs:
         words = ("blobs", "offload", self._store, "--from", self._primary, "--after", "0s", "--dry-run")
         return int(run_json(*words)["blobs"])
 
-    def _read_history(self, location: str, name: str) -> list[tuple[bytes, bytes, bytes]]:
-        """Return the tid, oid and checksum of every record, including its blob."""
-        history = []
+    def _read_history(self, location: str, name: str) -> list[Revision]:
         blobs = self._directory / f"{name}-blobs"
         with closing(ClientStorage(location, blob_dir=blobs, read_only=True)) as storage:
-            for transaction in storage.iterator():
-                for record in transaction:
-                    data = record.data or b""
-                    if data.startswith(BLOB):
-                        data += Path(storage.loadBlob(record.oid, record.tid)).read_bytes()
-                    history.append((record.tid, record.oid, sha256(data).digest()))
-        return sorted(history)
+            return list_revisions(storage)
