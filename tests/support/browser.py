@@ -114,6 +114,17 @@ class Browser:
         while result["loaderId"] not in self._loaded:
             self._record_event(self._read())
 
+    def navigate_by_script(self, expression: str) -> None:
+        """Evaluate a JavaScript expression that leaves the page, and wait until the next page has loaded.
+
+        Do not combine `run` and `open` for this purpose: either navigation may cancel the other, and `open` then
+        waits for a page that never loads.
+        """
+        count = len(self._loaded)
+        self.run(expression)
+        while len(self._loaded) == count:
+            self._record_event(self._read())
+
     def run(self, expression: str) -> Any:
         """Evaluate a JavaScript expression in the page and return its value."""
         found = self.call("Runtime.evaluate", expression=expression, returnByValue=True, awaitPromise=True)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
 import signal
 import subprocess
@@ -67,7 +66,7 @@ def link(db: Database, tmp_path: Path) -> Iterator[str]:
         yield link
 
 
-def test_browsing_while_the_data_changes(db: Database, link: str, wait_for: Callable[..., Any]) -> None:
+def test_browsing_while_the_data_changes(db: Database, link: str) -> None:
     with Browser() as browser:
 
         def follow(link_text: str) -> str:
@@ -79,14 +78,8 @@ def test_browsing_while_the_data_changes(db: Database, link: str, wait_for: Call
         assert MARKUP in browser.run(TEXT)
         assert "300 items" in follow("'books'")
         browser.run("document.querySelector('[name=find]').value = '000123'")
-        browser.run("document.querySelector('main form').requestSubmit()")
-
-        def is_found() -> bool:
-            with contextlib.suppress(AssertionError):  # the next page is still loading
-                return "000123" in browser.run("document.querySelector('tbody tr').innerText")
-            return False
-
-        wait_for(is_found, "the page with that key", SECONDS)
+        browser.navigate_by_script("document.querySelector('main form').requestSubmit()")
+        assert "000123" in browser.run("document.querySelector('tbody tr').innerText")
         assert "Book 123" in follow("'000123'")
         with db.transaction("a new title") as connection:
             connection.root["books"]["000123"]["title"] = "Emma"
@@ -159,8 +152,8 @@ def test_other_origins_and_users_are_denied(link: str) -> None:
     try:
         with Browser() as browser:
             browser.open(link)
-            browser.run(f"location.href = 'http://127.0.0.1:{server.server_port}/'")
-            browser.open(f"http://127.0.0.1:{server.server_port}/")
+            browser.navigate_by_script(f"location.href = 'http://127.0.0.1:{server.server_port}/'")
+            assert browser.run("document.title") == "elsewhere"
             read = f"fetch({link!r}).then(answer => answer.text(), error => 'refused')"
             assert browser.run(read) == "refused"
             framed = (
