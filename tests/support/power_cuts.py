@@ -7,6 +7,7 @@ Python code count.
 
 import importlib
 import os
+import threading
 from contextlib import suppress
 from pathlib import Path
 
@@ -33,6 +34,8 @@ class PowerCutModel:
         self.syncs = 0
         self._synced = {}  # by inode
         self._descriptors = []  # an open file keeps its inode number, which a new file would otherwise reuse
+        # Without this lock, a slow thread could overwrite the state of a later sync with an older state.
+        self._lock = threading.Lock()
         self._monkeypatch = monkeypatch
         # FileStorage binds `os.fsync` when it is imported.
         monkeypatch.setattr(importlib.import_module("ZODB.FileStorage.FileStorage"), "fsync", self._sync)
@@ -48,13 +51,15 @@ class PowerCutModel:
     def _sync(self, descriptor):
         path = Path(f"/proc/self/fd/{descriptor}").readlink()
         if path.is_relative_to(self.root):
-            self.syncs += 1
-            self._record(path)
+            with self._lock:
+                self.syncs += 1
+                self._record(path)
 
     def sync_all(self):
-        self.syncs += 1
-        for path in (self.root, *self.root.rglob("*")):
-            self._record(path)
+        with self._lock:
+            self.syncs += 1
+            for path in (self.root, *self.root.rglob("*")):
+                self._record(path)
 
     def _record(self, path):
         inode = path.lstat().st_ino
