@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import subprocess
 import sys
+from itertools import chain
 from typing import TYPE_CHECKING
 
 from BTrees.OOBTree import OOBTree
 from hypothesis import HealthCheck, Phase, settings
 from hypothesis.stateful import precondition, rule, run_state_machine_as_test
+from persistent.mapping import PersistentMapping
 from raftstorage.client import open as open_database
 
 from tests.support.forks import ForkedPopen
@@ -18,6 +20,8 @@ if TYPE_CHECKING:
     from raftstorage.ops.local import LocalCluster
 
 FAILOVERS = 3
+JOBS = 300
+WORKERS = 3
 
 
 def test_connections_match_the_model_across_failovers(cluster: LocalCluster) -> None:
@@ -52,27 +56,27 @@ from raftstorage.client import open
 
 def take(connection):
     queue = connection.root["queue"]
-    return queue.pop(queue.minKey()) if queue else None
+    return queue.pop(next(iter(queue))) if queue else None
 
 with open(sys.argv[1]) as db:
     with db.transaction() as connection:
         len(connection.root["queue"])
     print("ready", flush=True)
     sys.stdin.readline()
-    print(sum(1 for _ in iter(lambda: db.run(take), None)))
+    print(*iter(lambda: db.run(take), None))
 """
 
 
-def test_workers_share_a_queue(cluster: LocalCluster) -> None:
+def drain_queue(cluster: LocalCluster, queue_class: type) -> list[list[int]]:
+    """Start all workers at once on a full queue, and return the jobs that each worker took."""
     db_address = f"raftstorage://{cluster.addresses}"
-    jobs, count = 300, 3
     with open_database(db_address) as db, db.transaction() as connection:
-        connection.root["queue"] = OOBTree({number: f"job {number}" for number in range(jobs)})
+        connection.root["queue"] = queue_class({job: job for job in range(JOBS)})
     workers = [
         ForkedPopen(
             [sys.executable, "-c", WORKER, db_address], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
         )
-        for _ in range(count)
+        for _ in range(WORKERS)
     ]
     for each in workers:
         assert each.stdout is not None
@@ -81,7 +85,19 @@ def test_workers_share_a_queue(cluster: LocalCluster) -> None:
         assert each.stdin is not None
         each.stdin.write("\n")
         each.stdin.flush()
-    done = [each.communicate(timeout=300)[0].strip() for each in workers]
-    assert all(each.isdecimal() for each in done), done  # no worker crashed
-    assert sum(map(int, done)) == jobs
-    assert min(map(int, done)) >= jobs / count / 3, done
+    outputs = [each.communicate(timeout=300)[0] for each in workers]
+    assert [each.returncode for each in workers] == [0] * WORKERS
+    return [list(map(int, output.split())) for output in outputs]
+
+
+def test_workers_take_turns_at_a_queue_in_one_object(cluster: LocalCluster) -> None:
+    shares = drain_queue(cluster, PersistentMapping)
+    assert sorted(chain.from_iterable(shares)) == list(range(JOBS))
+    sizes = [len(share) for share in shares]
+    assert min(sizes) >= JOBS / WORKERS / 3, sizes
+
+
+def test_workers_take_each_job_of_a_btree_once(cluster: LocalCluster) -> None:
+    # The shares can be unequal: while a loser waits to retry, the winner reaches a bucket that is not reserved.
+    shares = drain_queue(cluster, OOBTree)
+    assert sorted(chain.from_iterable(shares)) == list(range(JOBS))
