@@ -68,7 +68,7 @@ with open(sys.argv[1]) as db:
 
 
 def drain_queue(cluster: LocalCluster, queue_class: type) -> list[list[int]]:
-    """Start all workers at once on a full queue, and return the jobs that each worker took."""
+    """Run the workers concurrently until the queue is empty, and return the jobs that each worker took."""
     db_address = f"raftstorage://{cluster.addresses}"
     with open_database(db_address) as db, db.transaction() as connection:
         connection.root["queue"] = queue_class({job: job for job in range(JOBS)})
