@@ -1,1 +1,0 @@
-"""Fallbacks for the parts of ZODB that the client uses, for when ZODB is not installed."""
