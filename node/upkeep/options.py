@@ -90,7 +90,7 @@ class UpkeepOptions:
 
     def build_command(self, job: str, address: str) -> list[str]:
         """Return the arguments of `raftstorage` that run a configured job for the node at `address`."""
-        get, cluster = self.settings.get, f"--addresses={address}"
+        get, cluster = self.settings.get, f"--cluster={address}"
         backup, blob_store = get("backup", ""), get("blob-store", "")
         collect = [f"--collect-in={name}" for name in get("pack-collect", "").split()]
         return {

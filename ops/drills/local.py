@@ -213,7 +213,7 @@ class TwoSites:
         arguments = ["promote", "--cluster", new.addresses]
         if fault is Fault.LOSE_SITE:
             old.wipe()
-            arguments += ["--force", "--gone", f"--wait-timeout={PROMOTE_TIMEOUT_SECONDS}"]
+            arguments += ["--force", "--gone", f"--timeout={PROMOTE_TIMEOUT_SECONDS}"]
         with _spawn_cli(arguments, stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True) as promote:
             output = promote.communicate()[0]
         if promote.returncode:

@@ -137,7 +137,7 @@ def pack_beside_thread(storage: Any) -> None:
 
 def export(target: Target) -> None:
     file, blobs = f"{target.scratch}/Data.fs", f"{target.scratch}/exported-blobs"
-    target.run_command("export", file, "--blob-dir", blobs, address_option="--from")
+    target.run_command("export", file, "--blob-dir", blobs, address_option="--cluster")
 
 
 def read_as_secondary_site(storage: Any) -> None:

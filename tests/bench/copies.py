@@ -145,7 +145,7 @@ class Comparison:
         if not self._backup.exists():
             with self._create_directory() as work, ReleaseCluster(work / "cluster", python, 1) as cluster:
                 self._import(python, cluster, "--no-verify")
-                run_tool(python, "backup", work / "backup", "--from", cluster.addresses)
+                run_tool(python, "backup", work / "backup", "--cluster", cluster.addresses)
                 (work / "backup").rename(self._backup)
 
     def prepare_repozo(self) -> None:
@@ -188,7 +188,7 @@ class Comparison:
     def _run_restore_cluster(self, python: str, work: Path) -> Figures:
         with self._start_nodes(python, work) as cluster:
             figures = self._measure_with_leader(
-                python, cluster, "restore", self._backup, "--to", cluster.addresses
+                python, cluster, "restore", self._backup, "--cluster", cluster.addresses
             )
             self._check_digest("restore-cluster", python, cluster.addresses)
         return figures
@@ -203,14 +203,14 @@ class Comparison:
         with self._start_nodes(python, work) as cluster:
             self._import(python, cluster, "--no-verify")
             files = work / "Data.fs", "--blob-dir", work / "blobs"
-            figures = self._measure_with_leader(python, cluster, "export", *files, "--from", cluster.addresses)
+            figures = self._measure_with_leader(python, cluster, "export", *files, "--cluster", cluster.addresses)
         if not filecmp.cmp(work / "Data.fs", self._source / "Data.fs", shallow=False):
             raise RuntimeError(f"the export of {python} differs from the source")
         return figures
 
     def _run_writer(self, python: str, work: Path) -> Figures:
         with self._start_nodes(python, work) as cluster:
-            run_tool(python, "database", "create", "other", "--database", cluster.addresses)
+            run_tool(python, "database", "create", "other", "--cluster", cluster.addresses)
             open_storage = partial(ClientStorage, cluster.addresses, storage="other")
             with small_commits(open_storage, WRITER_PAUSE_SECONDS) as seconds:
                 figures = self._import(python, cluster)
@@ -224,7 +224,9 @@ class Comparison:
         for left in self._source.glob("Data.fs.*"):  # what an earlier import has recorded
             left.unlink()
         files = self._source / "Data.fs", "--blob-dir", self._source / "blobs"
-        return self._measure_with_leader(python, cluster, "import", *files, "--to", cluster.addresses, *options)
+        return self._measure_with_leader(
+            python, cluster, "import", *files, "--cluster", cluster.addresses, *options
+        )
 
     def _measure_with_leader(self, python: str, cluster: ReleaseCluster, *words: str | Path) -> Figures:
         meter = LoopMeter(cluster.pid(cluster.leader(30)))

@@ -132,10 +132,10 @@ def measure_jobs(
         with _Node(shutil.copytree(source, work / "node"), python, environment, blob_store=BLOB_STORE) as node:
             offload = ["blobs", "offload", BLOB_STORE, "--after", 0, "--min-size", 1]
             jobs: dict[str, list[object]] = {
-                "backup": ["backup", BACKUP, "--from", node.addresses],
+                "backup": ["backup", BACKUP, "--cluster", node.addresses],
                 "backup verify": ["backup", "verify", BACKUP],
                 "restore": ["restore", BACKUP, "--dir", work / "restored"],
-                "blobs offload": [*offload, "--from", node.addresses],
+                "blobs offload": [*offload, "--cluster", node.addresses],
             }
             for name, words in jobs.items():
                 bucket.write_line()

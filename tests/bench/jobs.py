@@ -164,15 +164,21 @@ def raftstorage_steps(python: str, source: Path, work: Path) -> Iterator[Step]:
     tool = [python, "-m", "raftstorage.ops.cli"]
     with ReleaseCluster(work / "cluster", python) as cluster:
         where = cluster.addresses
-        subprocess.run(
-            [*tool, "database", "create", "other", "--database", where], check=True, capture_output=True
-        )
+        subprocess.run([*tool, "database", "create", "other", "--cluster", where], check=True, capture_output=True)
         step = partial(Step, open_storage=partial(ClientStorage, where), settle=cluster.wait_for_followers)
-        command: Command = [*tool, "import", source / "Data.fs", "--blob-dir", source / "blobs", "--to", where]
+        command: Command = [
+            *tool,
+            "import",
+            source / "Data.fs",
+            "--blob-dir",
+            source / "blobs",
+            "--cluster",
+            where,
+        ]
         yield step("import", command, open_storage=partial(ClientStorage, where, storage="other"))
         yield step("pack", [*tool, "pack", where])
-        yield step("export", [*tool, "export", work / "Data.fs", "--blob-dir", work / "blobs", "--from", where])
-        yield step("backup", [*tool, "backup", work / "backup", "--from", where])
+        yield step("export", [*tool, "export", work / "Data.fs", "--blob-dir", work / "blobs", "--cluster", where])
+        yield step("backup", [*tool, "backup", work / "backup", "--cluster", where])
     yield Step("restore", [*tool, "restore", work / "backup", "--dir", work / "restored"])
 
 

@@ -150,7 +150,9 @@ class Story:
             left.unlink()
         with self._measure_nodes("import") as (cluster, meter):
             source = self._source / "Data.fs", "--blob-dir", self._source / "blobs"
-            result = self._run(meter, "import", *source, "--to", cluster.addresses, statuses=[self._copy_status])
+            result = self._run(
+                meter, "import", *source, "--cluster", cluster.addresses, statuses=[self._copy_status]
+            )
             compared = result["compared"]["records"], result["compared"]["blobs"]
             require(compared == (self._totals.records, self._totals.blobs), f"the import is incomplete: {result}")
 
@@ -158,7 +160,7 @@ class Story:
         location, bucket = f"{self._bucket}/backup", self._work / "bucket"
         half = (self._totals.blob_bytes + BACKUP_RATIO * self._totals.data_bytes) / 2
         with self._measure_nodes("backup", bucket) as (cluster, meter):
-            command = "backup", location, "--all", "--from", cluster.addresses
+            command = "backup", location, "--all", "--cluster", cluster.addresses
             self._run(meter, *command, kill_when=lambda: measure_disk(bucket) >= half)
             self._run(meter, *command)
 
@@ -196,7 +198,14 @@ class Story:
 
     def run_restore(self) -> None:
         shutil.rmtree(self._restored, ignore_errors=True)
-        command = "restore", f"{self._bucket}/backup", "--at", self._last_tid, "--to", f"embedded:{self._restored}"
+        command = (
+            "restore",
+            f"{self._bucket}/backup",
+            "--at",
+            self._last_tid,
+            "--cluster",
+            f"embedded:{self._restored}",
+        )
         half, meter = (self._totals.blob_bytes + self._totals.data_bytes) / 2, Meter()
         self._run(meter, *command, kill_when=lambda: measure_disk(self._restored) >= half)
         self._run(meter, *command)
@@ -237,12 +246,12 @@ class Story:
         target.mkdir()
         with self._measure_nodes("export", target) as (cluster, meter):
             files = target / "Data.fs", "--blob-dir", target / "blobs"
-            self._run(meter, "export", *files, "--from", cluster.addresses, statuses=[0, self._copy_status])
+            self._run(meter, "export", *files, "--cluster", cluster.addresses, statuses=[0, self._copy_status])
 
     def run_offload(self) -> None:
         location = f"{self._bucket}/blobs"
         with self._measure_nodes("offload", blob_store=location) as (cluster, meter):
-            options = "--from", cluster.addresses, "--after", "0", "--min-size", "1"
+            options = "--cluster", cluster.addresses, "--after", "0", "--min-size", "1"
             require(self._run(meter, "blobs", "offload", location, *options)["blobs"], "no blob was offloaded")
 
     # ---- servers and commands --------------------------------------------------------------------------

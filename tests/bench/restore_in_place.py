@@ -45,12 +45,14 @@ def measure(objects: int, nodes: int) -> None:
         with open_cluster(local.addresses, "bench", 60, read_only=False) as cluster:
             batches = [range(objects)[at : at + MAX_PART_OBJECTS] for at in range(0, objects, MAX_PART_OBJECTS)]
             tids = [commit(cluster, each, 0) for each in batches]
-            subprocess.run([*COMMAND, "backup", backup, "--from", local.addresses], check=True, stdout=sys.stderr)
+            subprocess.run(
+                [*COMMAND, "backup", backup, "--cluster", local.addresses], check=True, stdout=sys.stderr
+            )
             for each, tid in zip(batches, tids, strict=True):
                 commit(cluster, each[::2], 1, tid)
         leader = local.pid(local.leader(60))
         leader_seconds, leader_peak = cpu_seconds(leader), peak_mebibytes(leader)
-        arguments = ["restore", backup, "--to", local.addresses, "--in-place", "--yes", "--json"]
+        arguments = ["restore", backup, "--cluster", local.addresses, "--in-place", "--yes", "--json"]
         with (
             tempfile.TemporaryFile() as output,
             subprocess.Popen([*COMMAND, *arguments], stdout=output) as command,

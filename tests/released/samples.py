@@ -128,11 +128,11 @@ def _write_library(home: Path) -> None:
             connection.root["books"] = _create_books()
             connection.root["cover"] = client.Blob(b"first cover")
         (home / "library.json").write_text(json.dumps({"moment": db.undo_log()[0].tid.hex()}))
-    _run_command("backup", home / "backup", "--from", uri)
+    _run_command("backup", home / "backup", "--cluster", uri)
     with client.open(uri, blob_dir=blob_dir) as db, db.transaction() as connection:
         connection.root["books"][5].title = "Replicated logs"
         connection.root["cover"] = client.Blob(b"second cover")
-    _run_command("backup", home / "backup", "--from", uri)
+    _run_command("backup", home / "backup", "--cluster", uri)
 
 
 # ---- Named databases, with a blob store and a backup of all ----------------------------------------------
@@ -152,13 +152,13 @@ def _write_hosting(home: Path) -> None:
     names, store = ("shop", "blog"), home / "hosting-store"
     store.mkdir()
     with LocalCluster(3, home / "hosting", blob_store=str(store)) as cluster:
-        _run_command("database", "create", *names, "--addresses", cluster.addresses)
+        _run_command("database", "create", *names, "--cluster", cluster.addresses)
         for name in names:
             with _open_transaction(f"{cluster.addresses}/{name}") as connection:
                 connection.root["picture"] = client.Blob(name.encode() * 30_000)
                 connection.root["invoices"] = _create_invoices()
-        _run_command("blobs", "offload", store, "--from", cluster.addresses, "--after", "0s")
-        _run_command("backup", home / "hosting-backup", "--from", cluster.addresses, "--all")
+        _run_command("blobs", "offload", store, "--cluster", cluster.addresses, "--after", "0s")
+        _run_command("backup", home / "hosting-backup", "--cluster", cluster.addresses, "--all")
 
 
 # ---- A database with a quota, restored in place from an encrypted backup ---------------------------------
@@ -172,15 +172,15 @@ def _write_encrypted(home: Path) -> None:
     _run_command("backup", "keygen", key)
     with LocalCluster(3, home / "encrypted") as cluster:
         uri = f"{cluster.addresses}/shop"
-        _run_command("database", "create", "shop", "--quota", "1M", "--addresses", cluster.addresses)
+        _run_command("database", "create", "shop", "--quota", "1M", "--cluster", cluster.addresses)
         with client.open(uri) as db:
             for value in ("right", "wrong"):
                 with db.transaction() as connection:
                     connection.root["value"] = value
             right_tid = db.undo_log()[1].tid.hex()
-        _run_command("backup", *backup, "--from", uri)
-        _run_command("restore", *backup, "--at", f"0x{right_tid}", "--to", uri, "--in-place", "--yes")
-        _run_command("backup", *backup, "--from", uri)
+        _run_command("backup", *backup, "--cluster", uri)
+        _run_command("restore", *backup, "--at", f"0x{right_tid}", "--cluster", uri, "--in-place", "--yes")
+        _run_command("backup", *backup, "--cluster", uri)
 
 
 def _archive_directories(home: Path) -> None:

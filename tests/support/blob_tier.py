@@ -50,7 +50,7 @@ class Site:
             return file.read()
 
     def blobs(self, command: str, *words: object, **options: Any) -> str:
-        return run("blobs", command, self.store, "--from", self.addresses, *words, **options)
+        return run("blobs", command, self.store, "--cluster", self.addresses, *words, **options)
 
     def offload(self, *words: object) -> dict[str, Any]:
         return json.loads(self.blobs("offload", "--after", "0", "--json", *words))

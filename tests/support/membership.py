@@ -71,7 +71,7 @@ def add_member(cluster: LocalCluster, *, learner: bool = False, seconds: float =
 def transfer_leadership(cluster: LocalCluster, i: int) -> None:
     """Transfer leadership to node i."""
     node = cluster.node_id(i)
-    args = ["transfer-leader", "--to", str(node), "--addresses", cluster.addresses]
+    args = ["transfer-leader", "--to", str(node), "--cluster", cluster.addresses]
     eventually(  # retry, because the transfer may time out on a busy machine; it is idempotent
         lambda: raftstorage(*args) == (0, f"node {node} leads\n", ""), f"node {node} to lead", interval=0.2
     )
@@ -128,7 +128,7 @@ def raftstorage(*args: str, seconds: float = SECONDS) -> tuple[int, str, str]:
 
 def member(cluster: LocalCluster, *args: str) -> tuple[int, str]:
     """Run `raftstorage member ...`, and return its exit status and one-line error message."""
-    status, _, err = raftstorage("member", *args, "--addresses", cluster.addresses)
+    status, _, err = raftstorage("member", *args, "--cluster", cluster.addresses)
     assert len(err.splitlines()) <= 1, err
     return status, err.strip()
 

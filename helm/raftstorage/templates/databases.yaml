@@ -45,7 +45,7 @@ spec:
 {{- end }}
 {{- end }}
 {{- range $steps }}
-{{- $args := concat .args (list (printf "--addresses=%s" (include "raftstorage.hookAddresses" $)) "--timeout=120") }}
+{{- $args := concat .args (list (printf "--cluster=%s" (include "raftstorage.hookAddresses" $)) "--timeout=120") }}
 {{- $task := dict "root" $ "name" .verb "command" (list "raftstorage" "database" .verb) "args" $args }}
 {{- $_ := set . "pod" (include "raftstorage.task" $task | fromYaml) }}
 {{- end }}

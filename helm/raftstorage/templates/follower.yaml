@@ -1,7 +1,7 @@
 {{- $follow := .Values.follow | default dict }}
 {{- if $follow.site }}
 {{- $name := include "raftstorage.fullname" . }}
-{{- $args := list $follow.site (printf "--to=%s" (include "raftstorage.addresses" .)) }}
+{{- $args := list $follow.site (printf "--cluster=%s" (include "raftstorage.addresses" .)) }}
 {{- if .Values.databases }}{{ $args = append $args "--all" }}{{ end }}
 {{- if $follow.tlsSecretName }}{{ $args = append $args "--site-tls=/site-tls" }}{{ end }}
 {{- $task := dict "root" . "name" "follower" "command" (list "raftstorage" "follow") "args" $args "memory" "1Gi" }}

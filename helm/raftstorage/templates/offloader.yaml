@@ -8,7 +8,7 @@
 {{- fail (printf "blobStore.url (%s) overlaps %s (%s). The blob store holds primary data and needs its own location: use another bucket" $store.url $value $location) }}
 {{- end }}
 {{- end }}
-{{- $args := list $store.url (printf "--from=%s" (include "raftstorage.addresses" .)) "--follow" }}
+{{- $args := list $store.url (printf "--cluster=%s" (include "raftstorage.addresses" .)) "--follow" }}
 {{- range $option, $value := dict "after" $store.after "min-size" (include "raftstorage.size" (dig "minSize" "" $store)) "grace" $store.grace }}
 {{- with $value }}{{ $args = append $args (printf "--%s=%s" $option .) }}{{ end }}
 {{- end }}

@@ -1,7 +1,7 @@
 {{- if include "raftstorage.restoreEnabled" . }}
 {{- $restore := .Values.restore }}
 {{- $name := printf "%s-restore" (include "raftstorage.fullname" .) }}
-{{- $args := list $restore.from "--initial" (printf "--to=%s" (include "raftstorage.hookAddresses" .)) "--timeout=300" }}
+{{- $args := list $restore.from "--initial" (printf "--cluster=%s" (include "raftstorage.hookAddresses" .)) "--timeout=300" }}
 {{- /* Without a time, the result is empty only if all databases of the backup are, and no other value could help. */}}
 {{- with $restore.at }}{{ $args = append $args (printf "--at=%s" .) }}{{ else }}{{ $args = append $args "--allow-empty" }}{{ end }}
 {{- $pod := include "raftstorage.task" (dict "root" . "name" "restore" "command" (list "raftstorage" "restore") "args" $args) | fromYaml }}

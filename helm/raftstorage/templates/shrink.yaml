@@ -46,7 +46,7 @@ spec:
       {{- include "raftstorage.taskMetadata" (dict "root" . "name" $.name) | nindent 6 }}
     spec:
       {{- $args := include "raftstorage.departingNodes" $ | fromYamlArray }}
-      {{- $args = concat $args (list (printf "--addresses=%s" (include "raftstorage.addresses" .)) "--timeout=30") }}
+      {{- $args = concat $args (list (printf "--cluster=%s" (include "raftstorage.addresses" .)) "--timeout=30") }}
       {{- $command := list "raftstorage" "member" "leave" }}
       {{- if eq $.hook "pre-rollback" }}
       {{- /* Exit status 3 means that there is no leader and none of these pods exists. A rollback must work when nothing runs. */}}

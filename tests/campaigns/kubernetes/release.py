@@ -132,7 +132,7 @@ class Release:
 
     def raftstorage(self, arguments: str) -> str:
         """Run a command in the first pod."""
-        return self.sh(f"kubectl exec {self.fullname}-0 -- raftstorage {arguments} --addresses localhost:7441")
+        return self.sh(f"kubectl exec {self.fullname}-0 -- raftstorage {arguments} --cluster localhost:7441")
 
     def status(self) -> str:
         """Return the output of `status` in the first pod, whatever its exit code is."""

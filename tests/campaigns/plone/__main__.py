@@ -124,15 +124,15 @@ class Story:
         self.edit()
         assert self._editors.items != items
         with self._editors.visiting():
-            self._run("raftstorage backup backup --from node-1:7441/shop")
-            self._run(f"raftstorage restore backup --at {moment} --to node-1:7441/shop --in-place --yes")
+            self._run("raftstorage backup backup --cluster node-1:7441/shop")
+            self._run(f"raftstorage restore backup --at {moment} --cluster node-1:7441/shop --in-place --yes")
         self._editors.items = items
 
     def pack(self) -> None:
         moment = datetime.now(UTC).isoformat()
         with self._editors.editing():
             self._editors.wait_for_saves(self._saves // 2)
-            self._run("raftstorage backup backup --from node-1:7441/shop")
+            self._run("raftstorage backup backup --cluster node-1:7441/shop")
             self._run(f"raftstorage pack node-1:7441/shop --time {moment}")
 
     def move_back(self) -> None:

@@ -150,7 +150,7 @@ def main(python):
 
     with tempfile.TemporaryDirectory() as home, Cluster(1) as cluster, ThreadPoolExecutor() as threads:
         nodes, backup, stop = cluster.addresses, f"{home}/backup", threading.Event()
-        run("database", "create", "site", "--addresses", nodes)
+        run("database", "create", "site", "--cluster", nodes)
         start_plone(Path(home), nodes)
         for name in ("news", "archive"):
             add_folder(name)
@@ -163,13 +163,13 @@ def main(python):
         request("PATCH", "/news/image0", {"image": random_image()})
         add_folder("spam")
         assert read_site() != expected
-        run("backup", backup, "--from", nodes, "--all")
+        run("backup", backup, "--cluster", nodes, "--all")
         run("pack", f"{nodes}/site")
         saved = run("log", f"{nodes}/site", "-n", "1")["tid"]
 
         users = [threads.submit(repeat_until, stop, work) for work in (visit, edit)]
         try:
-            result = run("restore", backup, "--at", point, "--to", f"{nodes}/site", "--in-place", "--yes")
+            result = run("restore", backup, "--at", point, "--cluster", f"{nodes}/site", "--in-place", "--yes")
         finally:
             stop.set()
         pages, edits = (each.result() for each in users)
@@ -177,7 +177,7 @@ def main(python):
         log = subprocess.check_output(
             [python, "-m", "raftstorage", "log", f"{nodes}/site", "--since", saved, "-n0"]
         )
-        copied = run("backup", backup, "--from", nodes, "--all")["databases"]["site"]["transactions"]
+        copied = run("backup", backup, "--cluster", nodes, "--all")["databases"]["site"]["transactions"]
         assert copied == len(log.splitlines()) - 1
         restored = result["databases"]["site"]
         print(f"restored {restored['objects']} objects, {restored['blobs']} of them blobs")

@@ -44,13 +44,13 @@ def capacity(megabytes: int = 4000, disk_megabytes: int = 1000, directory: Path 
         cluster = s.start_cluster(SmallDiskCluster)
         offloader = s.start_offloader()  # with the default --after, so that only low disk space moves young blobs
         began = time.monotonic()
-        s.run("import", source / "Data.fs", "--blob-dir", source / "blobs", "--to", cluster.addresses)
+        s.run("import", source / "Data.fs", "--blob-dir", source / "blobs", "--cluster", cluster.addresses)
         seconds = time.monotonic() - began
         s.check(
             offloader.poll() is None, f"imported {megabytes} MB into {disk_megabytes} MB disks in {seconds:.0f} s"
         )
         s.blobs("offload", "--after", "0")
-        s.run("export", exported / "Data.fs", "--blob-dir", exported / "blobs", "--from", cluster.addresses)
+        s.run("export", exported / "Data.fs", "--blob-dir", exported / "blobs", "--cluster", cluster.addresses)
         names = [sorted(path.relative_to(each) for path in each.rglob("*.blob")) for each in (source, exported)]
         is_same = all(
             filecmp.cmp(source / name, exported / name, shallow=False) for name in (*names[0], "Data.fs")

@@ -57,7 +57,7 @@ class Setting(ExitStack):
         return json.loads(done.stdout)
 
     def blobs(self, command: str, *args: object) -> dict[str, Any]:
-        return self.run("blobs", command, self.location, "--from", self.cluster.addresses, *args)
+        return self.run("blobs", command, self.location, "--cluster", self.cluster.addresses, *args)
 
     def start_offloader(self, *args: str) -> subprocess.Popen[bytes]:
         command = [
@@ -65,7 +65,7 @@ class Setting(ExitStack):
             "blobs",
             "offload",
             self.location,
-            "--from",
+            "--cluster",
             self.cluster.addresses,
             "--follow",
             *args,

@@ -29,9 +29,9 @@ class Jobs:
         self._secondary = stack.enter_context(MixedCluster(release, nodes=1)).addresses
         self._processes: list[subprocess.Popen[bytes]] = []
         for words in (
-            ["backup", self._backup, "--from", primary, "--follow"],
-            ["blobs", "offload", str(store), "--from", primary, "--after", "0s", "--follow"],
-            ["follow", primary, "--to", self._secondary],
+            ["backup", self._backup, "--cluster", primary, "--follow"],
+            ["blobs", "offload", str(store), "--cluster", primary, "--after", "0s", "--follow"],
+            ["follow", primary, "--cluster", self._secondary],
         ):
             command = [release.python, "-m", "raftstorage.ops", *words]
             process = stack.enter_context(subprocess.Popen(command, env=os.environ | release.environment))
@@ -51,7 +51,7 @@ class Jobs:
         for process in self._processes:
             assert process.poll() is None, f"{process.args!r} exited with status {process.returncode}"
 
-        offloaded = run_json("blobs", "verify", self._store, "--from", self._primary, "--read")["blobs"]
+        offloaded = run_json("blobs", "verify", self._store, "--cluster", self._primary, "--read")["blobs"]
         assert offloaded, "the workload wrote no blob that could be offloaded"
         restored = self._directory / "restored"
         run("restore", self._backup, "--dir", restored)
@@ -60,7 +60,7 @@ class Jobs:
         return f"both copies have all {len(expected):,} records, and {offloaded} offloaded blobs are intact"
 
     def _count_blobs_to_offload(self) -> int:
-        words = ("blobs", "offload", self._store, "--from", self._primary, "--after", "0s", "--dry-run")
+        words = ("blobs", "offload", self._store, "--cluster", self._primary, "--after", "0s", "--dry-run")
         return int(run_json(*words)["blobs"])
 
     def _read_history(self, location: str, name: str) -> list[Revision]:

@@ -62,7 +62,7 @@ def test_a_single_backup_is_continued_with_all_and_restored_into_a_directory(
     location = tmp_path / "backup"
     transfer(addresses, "second", "1", "shop")
     run("backup", location, "--cluster", addresses)
-    run("database", "rename", "1", "main", "--addresses", addresses)
+    run("database", "rename", "1", "main", "--cluster", addresses)
     tid = transfer(addresses, "third", "main", "blog")
     transfer(addresses, "fourth", "shop", "blog")
     assert run_json("backup", location, "--cluster", addresses, "--all")["databases"]["main"]["transactions"] == 1
@@ -261,7 +261,7 @@ def test_a_failed_database_leaves_the_previous_cut_and_a_prune_keeps_that_cut(
         "restore ./b --dir ./d --all --storage shop",
         "restore ./b --cluster NODE/shop --all",
         "follow NODE/shop --cluster NODE --all",
-        "promote --addresses NODE/shop --all",
+        "promote --cluster NODE/shop --all",
     ],
 )
 def test_contradictory_options_are_refused(

@@ -29,7 +29,7 @@ def following(location: Path, addresses: str, wait_timeout: str = "60s") -> Iter
         "--follow",
         "--every",
         "100ms",
-        "--wait-timeout",
+        "--timeout",
         wait_timeout,
     ]
     process = ForkedProcess(COMMAND, args, location.with_name("errors"))

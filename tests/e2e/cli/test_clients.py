@@ -54,7 +54,7 @@ def test_operator_terminates_a_client_that_hangs_between_vote_and_finish(
 
     waits = threading.Thread(target=change)
     waits.start()
-    where = ["--addresses", cluster.addresses]
+    where = ["--cluster", cluster.addresses]
     found: dict[str, Any] = {}
     while not any(each["waits"] for each in found.values()):
         found = {each["name"]: each for each in json.loads(run("clients", "--json", *where))["clients"]}

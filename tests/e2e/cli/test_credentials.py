@@ -31,7 +31,7 @@ def test_credentials_in_a_uri_reach_only_their_database(
     (trust := tmp_path / "trust").mkdir()
     (trust / "ca.crt").write_bytes((certs / "node" / "ca.crt").read_bytes())
     nodes = start_cluster(nodes=1, tls=certs / "node", tokens=str(tokens)).addresses
-    run_json("database", "create", "shop", "blog", "--addresses", nodes, "--tls", str(certs / "operator"))
+    run_json("database", "create", "shop", "blog", "--cluster", nodes, "--tls", str(certs / "operator"))
 
     for own, other, options in (
         ("shop", "blog", f"tls={certs / 'shop'}"),
@@ -42,7 +42,7 @@ def test_credentials_in_a_uri_reach_only_their_database(
         for name in (own, other, "1"):
             done = run_command("log", f"raftstorage://{nodes}/{name}?{options}", timeout=60)
             assert done.returncode == (0 if name == own else 1), done.stderr
-    tenant = "--addresses", nodes, "--tls", str(certs / "shop")
+    tenant = "--cluster", nodes, "--tls", str(certs / "shop")
     assert list(run_json("pack", "--all", *tenant)["databases"]) == ["shop"]
     refused = run_command("database", "drop", "shop", "--yes", *tenant, timeout=60)
     assert (refused.returncode, "requires the role operator" in refused.stderr) == (1, True)
@@ -50,7 +50,7 @@ def test_credentials_in_a_uri_reach_only_their_database(
     assert "requires the role operator" in run_command(*in_place, timeout=60).stderr
 
     run_json("certs", "issue", "main", "--role", "writer/1", "--dir", str(certs))
-    for args in (("backup", str(tmp_path / "backup"), "--cluster", nodes), ("promote", "--addresses", nodes)):
+    for args in (("backup", str(tmp_path / "backup"), "--cluster", nodes), ("promote", "--cluster", nodes)):
         refused = run_command(*args, "--all", "--tls", str(certs / "main"), timeout=60)
         assert (refused.returncode, "--all requires a role" in refused.stderr) == (1, True), refused.stderr
     run_json("certs", "issue", "backup", "--role", "reader", "--dir", str(certs))

@@ -59,7 +59,7 @@ def hosting(
         commit(nodes, "in default")
         legacy = f"raftstorage://{nodes}?storage=main"
         assert "in default" in run("log", legacy), "the name is ignored until a database is created"
-        assert run_json("database", "create", "shop", "blog", "--addresses", nodes)["created"] == ["shop", "blog"]
+        assert run_json("database", "create", "shop", "blog", "--cluster", nodes)["created"] == ["shop", "blog"]
         assert "main" in run("log", legacy, status=1)
         for name in ("shop", "blog"):
             commit(f"{nodes}/{name}", f"in {name}")
@@ -73,7 +73,7 @@ def addresses(hosting: LocalCluster) -> str:
 
 
 def test_create_and_rename_change_nothing_when_refused_or_dry(addresses: str) -> None:
-    where = "--addresses", addresses
+    where = "--cluster", addresses
     assert "shop" in run("database", "create", "new", "shop", *where, status=1)
     assert "invalid database name" in run("database", "create", "a/b", *where, status=2)
     assert run("database", "create", "new", *where, "--dry-run") == "would create new\n"
@@ -87,7 +87,7 @@ def test_create_and_rename_change_nothing_when_refused_or_dry(addresses: str) ->
 
 
 def test_drop_needs_confirmation_and_force(addresses: str, tmp_path: Path) -> None:
-    drop = "database", "drop", "doomed", "--addresses", addresses
+    drop = "database", "drop", "doomed", "--cluster", addresses
     run("database", "create", *drop[2:])
     commit(f"{addresses}/doomed", "in doomed")
     run("backup", str(tmp_path / "backup"), "--cluster", f"{addresses}/doomed")
@@ -102,7 +102,7 @@ def test_drop_needs_confirmation_and_force(addresses: str, tmp_path: Path) -> No
     assert read(f"{addresses}/doomed") == "in doomed"
     assert run(*drop, "--force", reply="doomed\n").startswith("dropped doomed")
     assert "no such database" in run(*drop, "--yes", status=1)
-    assert "default database" in run("database", "drop", "1", "--addresses", addresses, "--yes", status=1)
+    assert "default database" in run("database", "drop", "1", "--cluster", addresses, "--yes", status=1)
 
 
 @pytest.mark.parametrize("form", ["{}/shop", "raftstorage://{}/shop", "raftstorage://{}/?storage=shop"])
@@ -189,7 +189,7 @@ def test_a_database_moves_by_follow_and_promote(
     addresses: str, tmp_path: Path, wait_for: Callable[..., Any]
 ) -> None:
     old, new = f"{addresses}/old-site", f"{addresses}/new-site"
-    run("database", "create", "old-site", "new-site", "--addresses", addresses)
+    run("database", "create", "old-site", "new-site", "--cluster", addresses)
     commit(old, "moved")
     follower = ForkedProcess(COMMAND, ["follow", f"raftstorage://{old}", "--cluster", new], tmp_path / "errors")
     try:
@@ -211,19 +211,19 @@ def test_a_change_waits_for_the_next_leader(hosting: LocalCluster, addresses: st
     leader = hosting.leader(60)
     hosting.kill(leader)
     try:
-        assert run("database", "create", "late", "--addresses", addresses) == "created late\n"
+        assert run("database", "create", "late", "--cluster", addresses) == "created late\n"
     finally:
         hosting.start(leader)
 
 
 def test_a_quota_is_set_listed_changed_and_removed(hosting: LocalCluster, addresses: str) -> None:
-    run("database", "create", "limited", "--quota", "10G", "--addresses", addresses)
+    run("database", "create", "limited", "--quota", "10G", "--cluster", addresses)
     assert re.search(r"^limited .* 0% of 10 GiB", run("database", "list", addresses), re.MULTILINE)
     with urlopen(f"http://{hosting.metrics_address(hosting.leader(60))}/metrics", timeout=60) as page:
         assert b'raftstorage_database_quota_used_bytes{database="limited"} 0.0' in page.read()
-    assert "no database" in run("database", "quota", "limited=1G", "typo=1G", "--addresses", addresses, status=1)
-    assert "invalid quota" in run("database", "quota", "limited=0", "--addresses", addresses, status=2)
+    assert "no database" in run("database", "quota", "limited=1G", "typo=1G", "--cluster", addresses, status=1)
+    assert "invalid quota" in run("database", "quota", "limited=0", "--cluster", addresses, status=2)
     assert list_databases(addresses)["limited"]["quota"] == 10 << 30
-    assert run("database", "quota", "limited=none", "--addresses", addresses) == "limited has no quota\n"
+    assert run("database", "quota", "limited=none", "--cluster", addresses) == "limited has no quota\n"
     assert list_databases(addresses)["limited"]["quota"] == 0
-    run("database", "drop", "limited", "--yes", "--addresses", addresses)
+    run("database", "drop", "limited", "--yes", "--cluster", addresses)

@@ -227,10 +227,10 @@ def test_import_and_export_refuse_to_overwrite_data(single_node: LocalCluster, d
 
 def test_unreachable_cluster_gives_a_one_line_error(disk_directory: Path, nobody: str) -> None:
     path = small_file(disk_directory / "small.fs")
-    done = raftstorage("import", str(path), "--cluster", nobody, "--wait-timeout", "1")
+    done = raftstorage("import", str(path), "--cluster", nobody, "--timeout", "1")
     assert done.returncode == 1
     assert done.stderr.count("raftstorage: ") == 1
-    status = raftstorage("status", "--addresses", nobody, "--timeout", "1")
+    status = raftstorage("status", "--cluster", nobody, "--timeout", "1")
     assert status.returncode == 1
     assert "no node responds" in status.stdout
 
@@ -282,7 +282,7 @@ def test_import_into_a_full_cluster_reports_storage_full(
 ) -> None:
     path = long_file(disk_directory / "long.fs", 50)
     cluster = start_cluster(disk_reserve_bytes=1 << 60)
-    done = raftstorage("import", str(path), "--cluster", cluster.addresses, "--wait-timeout", "3")
+    done = raftstorage("import", str(path), "--cluster", cluster.addresses, "--timeout", "3")
     assert done.returncode == 1
     assert "StorageFull" in done.stderr
     assert done.stderr.count("raftstorage: ") == 1

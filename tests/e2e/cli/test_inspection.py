@@ -58,7 +58,7 @@ def test_the_log_and_its_filters(cluster: LocalCluster, db: ZODB.DB, nobody: str
     tids = [change(db, f"thing {n}", "ada" if n % 2 else "grace") for n in range(6)]
 
     def log(*arguments: str) -> list[dict[str, Any]]:
-        done = raftstorage("log", "--json", "--addresses", cluster.addresses, *arguments)
+        done = raftstorage("log", "--json", "--cluster", cluster.addresses, *arguments)
         assert done.returncode == 0
         return [json.loads(line) for line in done.stdout.splitlines()]
 
@@ -76,17 +76,17 @@ def test_the_log_and_its_filters(cluster: LocalCluster, db: ZODB.DB, nobody: str
         oid = connection.root()["thing 2"]._p_oid.hex()
     assert [each["tid"] for each in log("--oid", oid)] == [tids[2]]
 
-    text = raftstorage("log", "-n", "1", "--addresses", cluster.addresses).stdout
+    text = raftstorage("log", "-n", "1", "--cluster", cluster.addresses).stdout
     assert text.split() == [tids[5], every[0]["time"], "ada", "made", "thing", "5"]
 
     for arguments, code in (
         (("--since", "soon"), 2),
         (("--oid", "x"), 2),
         (("--oid", "0xffff"), 1),
-        (("--addresses", nobody, "--wait-timeout", "1"), 1),
+        (("--cluster", nobody, "--timeout", "1"), 1),
     ):
         done = raftstorage(
-            "log", *(() if "--addresses" in arguments else ("--addresses", cluster.addresses)), *arguments
+            "log", *(() if "--cluster" in arguments else ("--cluster", cluster.addresses)), *arguments
         )
         assert done.returncode == code
         assert done.stderr.count("raftstorage: ") == 1
@@ -97,7 +97,7 @@ def test_log_follow_continues_after_a_failover(cluster: LocalCluster, db: ZODB.D
     with subprocess.Popen(
         [
             sys.executable, "-u", "-m", "raftstorage.ops.cli", "log", "--follow", "--json", "-n", "1",
-            "--addresses", cluster.addresses,
+            "--cluster", cluster.addresses,
         ],
         stdout=subprocess.PIPE,
         text=True,
@@ -128,7 +128,7 @@ def test_objects_and_transactions_are_shown(cluster: LocalCluster, db: ZODB.DB) 
         connection.root()["thing"]["more"] = 1
 
     def show(*arguments: str) -> dict[str, Any]:
-        done = raftstorage("show", "--json", "--addresses", cluster.addresses, *arguments)
+        done = raftstorage("show", "--json", "--cluster", cluster.addresses, *arguments)
         assert done.returncode == 0
         found: dict[str, Any] = json.loads(done.stdout)
         return found
@@ -148,13 +148,13 @@ def test_objects_and_transactions_are_shown(cluster: LocalCluster, db: ZODB.DB) 
     assert then["next"] == now["tid"] == db.lastTransaction().hex()
     assert len(now["history"]) == 2
     assert show(oid, "--revisions", "1")["history"] == now["history"][:1]
-    text = raftstorage("show", "0", "--addresses", cluster.addresses).stdout
+    text = raftstorage("show", "0", "--cluster", cluster.addresses).stdout
     assert f"->  {oid}  persistent.mapping.PersistentMapping" in text
     for name, code in (("0xffff", 1), ("f" * 16, 1), ("thing", 2)):
-        done = raftstorage("show", name, "--addresses", cluster.addresses)
+        done = raftstorage("show", name, "--cluster", cluster.addresses)
         assert done.returncode == code
         assert done.stderr.count("raftstorage: ") == 1
-    assert raftstorage("show", oid, "--at", "2000-01-01", "--addresses", cluster.addresses).returncode == 1
+    assert raftstorage("show", oid, "--at", "2000-01-01", "--cluster", cluster.addresses).returncode == 1
 
 
 def test_undo_of_several_transactions_is_atomic(cluster: LocalCluster, db: ZODB.DB) -> None:
@@ -165,7 +165,7 @@ def test_undo_of_several_transactions_is_atomic(cluster: LocalCluster, db: ZODB.
         with db.transaction() as connection:
             return set(connection.root())
 
-    where = ("--addresses", cluster.addresses)
+    where = ("--cluster", cluster.addresses)
     done = raftstorage("undo", first, *where)
     assert done.returncode == 1
     assert (
@@ -202,7 +202,7 @@ def test_undo_of_several_transactions_is_atomic(cluster: LocalCluster, db: ZODB.
 
 
 def verify(cluster: LocalCluster, *arguments: str) -> tuple[int, dict[str, Any]]:
-    done = raftstorage("verify", "--json", "--addresses", cluster.addresses, "--timeout", "10", *arguments)
+    done = raftstorage("verify", "--json", "--cluster", cluster.addresses, "--timeout", "10", *arguments)
     return done.returncode, json.loads(done.stdout)
 
 
@@ -305,7 +305,7 @@ def test_verify_lists_the_records_affected_by_a_flipped_byte(cluster: LocalClust
     assert node["records"] == objects + 1 - len(named)
     assert all(f"of transaction {tid}: " in problem and "block checksum mismatch" in problem for problem in named)
     wait_for(lambda: (state := cluster.status(liar, 30).integrity).repairs and not state.finding, "the repair")
-    text = raftstorage("verify", "--addresses", cluster.addresses)
+    text = raftstorage("verify", "--cluster", cluster.addresses)
     assert text.returncode == 0
     assert f"node {cluster.node_id(liar)} at {cluster.address(liar)}" in text.stdout
     assert text.stdout.count(": intact") == 3

@@ -133,9 +133,9 @@ def test_added_node_must_be_reachable_and_empty(three: LocalCluster, single: Loc
         assert (status, f"{address} does not respond" in output) == (1, True), output
         with socket.create_server(("127.0.0.1", 0)) as server:  # accepts connections, but never responds
             address = f"127.0.0.1:{server.getsockname()[1]}"
-            status, output = raftstorage(
-                "member", "add", address, "--addresses", three.addresses, "--timeout", "3"
-            )[::2]
+            status, output = raftstorage("member", "add", address, "--cluster", three.addresses, "--timeout", "3")[
+                ::2
+            ]
             assert (status, len(output.splitlines())) == (1, 1), output
         status, output = member(three, "add", three.address(1))
         assert (status, "node 2 of cluster" in output, "already" in output) == (1, True, True), output
@@ -157,7 +157,7 @@ def test_addresses_of_two_clusters_change_neither(three: LocalCluster, single: L
             ["member", "leave", single.address(0)],
             ["transfer-leader"],
         ):
-            status, _, output = raftstorage(*args, "--addresses", f"{three.addresses},{single.addresses}")
+            status, _, output = raftstorage(*args, "--cluster", f"{three.addresses},{single.addresses}")
             assert (status, "belong to 2 clusters" in output) == (2, True), output
             for cluster in (three, single):
                 assert f"cluster {cluster.cluster_id} at {cluster.addresses.replace(',', ', ')}" in output

@@ -96,7 +96,7 @@ def test_learner_serves_reads_and_does_not_count_for_quorum(
     behind = wait_for(lambda: more(behind), "the learner's lag to grow")
     assert behind[LAGS.index("transactions")] == 2
     assert behind[LAGS.index("bytes")] > len(b"when it just stopped" + b"while it stands still")
-    _, out, _ = raftstorage("status", "--json", "--addresses", cluster.addresses)
+    _, out, _ = raftstorage("status", "--json", "--cluster", cluster.addresses)
     nodes = {each["address"]: each for each in json.loads(out)["nodes"]}
     peer_status = next(each for each in nodes[cluster.address(leader)]["peers"] if each["node_id"] == node)
     assert peer_status["member_role"] == "learner"
@@ -139,14 +139,14 @@ def test_leader_is_demoted_after_a_transfer_and_promoted_again(
         with assert_membership_unchanged(cluster):
             status, output = member(cluster, "demote", str(node))
             assert (status, f"cannot demote node {node}: it is the leader" in output) == (1, True), output
-        status, _out, err = raftstorage("transfer-leader", "--addresses", cluster.addresses)
+        status, _out, err = raftstorage("transfer-leader", "--cluster", cluster.addresses)
         assert (status, err) == (0, "")
         eventually(lambda: cluster.leader() not in (None, old), "another node to become leader")
         new = cluster.leader(timeout=SECONDS)
         eventually(  # the demotion is refused until both remaining voters have responded to the new leader
             lambda: all(peer.match_index for peer in cluster.status(new).peers), "the voters to respond"
         )
-        status, out, err = raftstorage("member", "demote", str(node), "--addresses", cluster.addresses)
+        status, out, err = raftstorage("member", "demote", str(node), "--cluster", cluster.addresses)
         assert (status, err) == (0, "")
         (leads,) = [line.split()[0] for line in out.splitlines() if ", leader" in line]
         assert leads != str(node), out
@@ -172,7 +172,7 @@ def test_members_are_listed_leadership_is_moved_and_a_member_replaced(
     first = cluster.leader(timeout=SECONDS)
     to, old = (i for i in range(3) if i != first)
     node = cluster.node_id(to)
-    where = ["--addresses", cluster.addresses]
+    where = ["--cluster", cluster.addresses]
     transfer_leadership(cluster, to)
     assert cluster.leader(timeout=SECONDS) == to
 
@@ -240,7 +240,7 @@ def test_an_embedded_database_is_served_and_grows_to_three(
         assert client.loadBefore(oid, maxtid) == (b"embedded", tid, None)
         two.wait_until_ready()
         three.wait_for_log("waiting to be added")
-        status, out, err = raftstorage("member", "add", addresses[2], "--addresses", addresses[1])
+        status, out, err = raftstorage("member", "add", addresses[2], "--cluster", addresses[1])
         assert (status, err) == (0, ""), err
         assert addresses[2] in out
         three.wait_until_ready()

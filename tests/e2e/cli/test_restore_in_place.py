@@ -183,7 +183,7 @@ def test_a_referenced_database_keeps_its_mark_and_is_not_dropped_silently(addres
     run("backup", backup, "--cluster", site)
     assert "may refer to" in run("restore", backup, "--cluster", f"{addresses}/catalog")
     for option in ("--dry-run", "--yes"):
-        assert "may refer to" in run("database", "drop", "catalog", "--addresses", addresses, option)
+        assert "may refer to" in run("database", "drop", "catalog", "--cluster", addresses, option)
 
 
 def test_offloaded_blobs_are_restored_and_count_in_the_preview_of_a_drop(start_cluster, backup, tmp_path):
@@ -194,7 +194,7 @@ def test_offloaded_blobs_are_restored_and_count_in_the_preview_of_a_drop(start_c
         update(db, file=Blob(content))
         run("backup", backup, "--cluster", f"{nodes}/site")
         run("blobs", "offload", store, "--cluster", nodes, "--after", "0s")
-        assert "2.0 MiB" in run("database", "drop", "site", "--addresses", nodes, "--dry-run", "--force")
+        assert "2.0 MiB" in run("database", "drop", "site", "--cluster", nodes, "--dry-run", "--force")
         assert "2.0 MiB" in run("database", "list", nodes)
         with db.transaction() as connection, connection.root["file"].open("w") as file:
             file.write(b"damaged")

@@ -75,7 +75,7 @@ def test_up_reports_leaders_stops_and_restarts(disk_directory: Path, monkeypatch
                 db.close()
                 transaction.abort()
 
-            code, out, err = raftstorage("status", "--json", "--addresses", addresses)
+            code, out, err = raftstorage("status", "--json", "--cluster", addresses)
             assert code == 0, err
             assert json.loads(out)["leader"] == f"127.0.0.1:{port + leader - 1}"
             assert (store in out) == bool(more)

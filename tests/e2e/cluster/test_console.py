@@ -34,7 +34,7 @@ class Terminal:
     def __init__(self, addresses: str) -> None:
         self._ours, child_end = pty.openpty()
         self._seen = ""
-        command = [sys.executable, "-m", "raftstorage.ops.cli", "top", "--addresses", addresses]
+        command = [sys.executable, "-m", "raftstorage.ops.cli", "top", "--cluster", addresses]
         environment = {**os.environ, "TERM": "xterm", "COLUMNS": "120", "LINES": "40"}
         self.process = subprocess.Popen(
             command, stdin=child_end, stdout=child_end, stderr=child_end, env=environment
@@ -96,7 +96,7 @@ def test_page_updates_automatically_when_nodes_fail(
         ((name, _, size, *_),) = browser.run(ROWS.format("#databases"))
         assert name == "1 (default)" and size.endswith("B")
         assert (
-            run_command("database", "create", "shop", "--addresses", cluster.addresses, timeout=60).returncode == 0
+            run_command("database", "create", "shop", "--cluster", cluster.addresses, timeout=60).returncode == 0
         )
         wait_for(lambda: len(browser.run(ROWS.format("#databases"))) == 2, "the new database", SECONDS)
         assert [cells[0] for cells in browser.run(ROWS.format("#databases"))] == ["1 (default)", "shop"]
@@ -147,7 +147,7 @@ def test_top_follows_a_failover(shared_cluster: LocalCluster, wait_for: Callable
         top.wait_for(f"node [^{dead + 1}] leads, term")
 
         def prints_frame() -> bool:
-            printed = run_command("top", "--addresses", cluster.addresses, timeout=SECONDS)
+            printed = run_command("top", "--cluster", cluster.addresses, timeout=SECONDS)
             return printed.returncode == 0 and "no answer" in printed.stdout
 
         wait_for(prints_frame, "one frame, with a leader and its majority", SECONDS)

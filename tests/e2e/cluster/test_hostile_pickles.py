@@ -115,7 +115,7 @@ def test_no_command_loads_a_pickle(triggered_traps: Callable[[], list[str]], dis
             tids.append(storage.tpc_finish(meta))
     storage.close()
 
-    where = ("--addresses", f"embedded:{disk_directory}/database")
+    where = ("--cluster", f"embedded:{disk_directory}/database")
     for arguments in (("log",), ("log", "--json"), ("verify", "--references"), ("log", "--oid", p64(0).hex())):
         raftstorage(*arguments, *where)
     for n in range(len(PICKLES)):
@@ -146,7 +146,7 @@ def test_object_whose_extension_names_a_missing_module_is_shown(disk_directory: 
     storage.tpc_vote(meta)
     storage.tpc_finish(meta)
     storage.close()
-    done = raftstorage("show", p64(1).hex(), "--addresses", f"embedded:{disk_directory}/database")
+    done = raftstorage("show", p64(1).hex(), "--cluster", f"embedded:{disk_directory}/database")
     assert done.returncode == 0
     assert "ada" in done.stdout
 
@@ -168,11 +168,11 @@ def follow_everything(cluster: LocalCluster, raw: Callable[..., Any], last: byte
         root = pb.Transaction(records=[record]).SerializeToString()
         serial = leader.ask(commit=pb.Commit(transaction_id=b"refers to " + p64(first)[2:], transaction=root)).tid
 
-        packed = raftstorage("pack", "--collect", "--json", "--addresses", cluster.addresses)
+        packed = raftstorage("pack", "--collect", "--json", "--cluster", cluster.addresses)
         report = json.loads(packed.stdout)
         assert (packed.returncode, report["removed_objects"], report["tid"]) == (code, removed, serial.hex())
         assert ("the references of object" in report["problem"]) == bool(code)
-        verified = raftstorage("verify", "--references", "--json", "--addresses", cluster.addresses)
+        verified = raftstorage("verify", "--references", "--json", "--cluster", cluster.addresses)
         found = json.loads(verified.stdout)
         assert (verified.returncode, found["differences"]) == (1, [])
         assert [(node["done"], node["error"]) for node in found["nodes"]] == [(True, "")] * 3

@@ -54,8 +54,8 @@ def test_node_without_a_majority_can_be_inspected_and_exported(tmp_path: Path) -
         eventually(lambda: cluster.status(2).last_tid.hex() == latest, "the third node to catch up")
         for lost in (0, 1):
             cluster.kill(lost)
-        args = ("export", str(tmp_path / "Data.fs"), "--cluster", cluster.address(2), "--wait-timeout", "2")
-        read_options = ("--addresses", cluster.address(2), "--wait-timeout", "2")
+        args = ("export", str(tmp_path / "Data.fs"), "--cluster", cluster.address(2), "--timeout", "2")
+        read_options = ("--cluster", cluster.address(2), "--timeout", "2")
         with ThreadPoolExecutor() as threads:  # each command spends its time waiting for a leader
             reads = [
                 threads.submit(raftstorage, *each, *read_options)
@@ -89,7 +89,7 @@ def test_after_a_crash_an_export_has_the_applied_commits_and_counts_the_other_en
             first = CommitHint(directory, wal).index + 1
             wal.write(None, [Entry(wal.hard_state.term, first + n, EntryKind.NOOP) for n in range(3)])
         cluster.start(2)
-        args = ("export", str(tmp_path / "Data.fs"), "--cluster", cluster.address(2), "--wait-timeout", "2")
+        args = ("export", str(tmp_path / "Data.fs"), "--cluster", cluster.address(2), "--timeout", "2")
         status, out, err = raftstorage(*args, "--without-majority")
         assert (status, "omitted: 3 log entries" in out) == (0, True), out + err
         assert f"last transaction: {str(TimeStamp(latest))[:16].replace(' ', 'T')}" in out
@@ -116,10 +116,10 @@ def survivor() -> Iterator[str]:
         "status {node}",
         "top {node}",
         "database list {node}",
-        "log --addresses {node} --wait-timeout 1",
-        "show 0x0 --addresses {node} --wait-timeout 1",
+        "log --cluster {node} --timeout 1",
+        "show 0x0 --cluster {node} --timeout 1",
         "shell raftstorage://{node}?wait_timeout=1 -c len(root)",
-        "export {file} --cluster {node} --wait-timeout 1 --without-majority",
+        "export {file} --cluster {node} --timeout 1 --without-majority",
     ],
 )
 def test_without_a_leader_a_command_names_the_node_whose_view_it_shows(survivor, tmp_path, command) -> None:
@@ -195,7 +195,7 @@ def test_a_majority_is_lost_and_one_node_recovered(tmp_path: Path) -> None:
             commit(db, "h")
             db.close()
             assert names_in(cluster.addresses) == {*"abcdefgh"}
-            status, out, _ = raftstorage("status", "--json", "--addresses", cluster.address(2))
+            status, out, _ = raftstorage("status", "--json", "--cluster", cluster.address(2))
             report = json.loads(out)
             assert (status, {node["history"] for node in report["nodes"]}) == (0, {new})
             assert len(report["nodes"]) == 3
@@ -222,7 +222,7 @@ def test_a_copy_of_one_directory_is_a_backup(tmp_path: Path) -> None:
             assert names_in(f"127.0.0.1:{port}") == {"a", "b"}
             commit(db, "d")
             addresses = f"{cluster.addresses},127.0.0.1:{port}"
-            _, out, _ = raftstorage("status", "--json", "--addresses", addresses)
+            _, out, _ = raftstorage("status", "--json", "--cluster", addresses)
             finding = json.loads(out)["findings"][0]
             assert finding["grave"]
             assert admin_status(f"127.0.0.1:{port}").history in recovered

@@ -416,7 +416,7 @@ def test_hook_jobs_remove_surplus_members(helm: str) -> None:
         assert manifest["spec"]["activeDeadlineSeconds"] < 300, "helm would time out first"
         (container,) = manifest["spec"]["template"]["spec"]["containers"]
         assert container["image"] == node["image"]
-        assert container["args"][: len(gone) + 1] == [*gone, "--addresses=" + ",".join(names[:3])]
+        assert container["args"][: len(gone) + 1] == [*gone, "--cluster=" + ",".join(names[:3])]
 
 
 def test_every_revision_has_a_rollback_job(rendered: tuple[list[str], Manifests]) -> None:
@@ -638,7 +638,7 @@ def test_a_release_follows_another_cluster(helm: str) -> None:
     assert container["command"][4:] == ["raftstorage", "follow"]
     site, to, tls = container["args"]
     assert (site, tls) == ("there:7441,other:7441", "--site-tls=/site-tls")
-    assert len(to.removeprefix("--to=").split(",")) == 3
+    assert len(to.removeprefix("--cluster=").split(",")) == 3
     secrets = {each["name"]: each["secret"]["secretName"] for each in follower["template"]["spec"]["volumes"][1:]}
     assert secrets == {"tls": "ours", "site-tls": "theirs"}
     selector = follower["selector"]["matchLabels"].items()

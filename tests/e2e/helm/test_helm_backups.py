@@ -151,7 +151,7 @@ def test_release_is_backed_up_and_restored(helm: str, pods: Kubelet) -> None:
     pods.start_all(manifests, [0])
     assert "the database is empty" in pods.do(manifests, "backup")
     assert "restored in" in pods.do(manifests, "backup-try")
-    (node,) = json.loads(pods.ask(["raftstorage", "status", "--json", f"--addresses={ADDRESS}"]))["nodes"]
+    (node,) = json.loads(pods.ask(["raftstorage", "status", "--json", f"--cluster={ADDRESS}"]))["nodes"]
     (copy,) = node["copies"]
     assert (copy["name"][:-9], copy["problem"]) == ("/backup/objects", "")
     assert copy["seconds"] > 0
@@ -174,7 +174,7 @@ def test_release_is_backed_up_and_restored(helm: str, pods: Kubelet) -> None:
     for each in writer["spec"]["volumes"]:
         if each["name"] == "tls":
             each["secret"]["secretName"] = f"{NAME}-operator-tls"
-    pods.ask(["raftstorage", "import", "backup:/backup/objects", f"--to={ADDRESS}"], writer)
+    pods.ask(["raftstorage", "import", "backup:/backup/objects", f"--cluster={ADDRESS}"], writer)
     assert "42" in pods.ask(["raftstorage", "shell", ADDRESS, "--command=print(root.answer)"])
 
 

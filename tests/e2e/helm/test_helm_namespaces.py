@@ -53,7 +53,7 @@ def roles(pods: Kubelet) -> list[str]:
         "member",
         "list",
         "--json",
-        f"--addresses={service('')}",
+        f"--cluster={service('')}",
         f"--timeout={SECONDS}",
     ]
     listing = json.loads(pods.ask(list_command))

@@ -53,7 +53,7 @@ def test_members_beyond_the_new_size_are_removed(helm: str, tmp_path: Path, foun
     assert [each.partition(".")[0] for each in container["args"][:3]] == [
         f"{NAME}-3",
         f"{NAME}-4",
-        "--addresses=" + NAME + "-0",
+        "--cluster=" + NAME + "-0",
     ]
     assert f"kubectl delete pvc -n db data-{NAME}-3 data-{NAME}-4\n" in output
 

@@ -20,7 +20,9 @@ if TYPE_CHECKING:
 
 @contextmanager
 def following(site: LocalCluster, secondary: LocalCluster, errors: Path, *options: str) -> Iterator[ForkedProcess]:
-    process = ForkedProcess(COMMAND, ["follow", site.addresses, "--to", secondary.addresses, *options], errors)
+    process = ForkedProcess(
+        COMMAND, ["follow", site.addresses, "--cluster", secondary.addresses, *options], errors
+    )
     try:
         read_until(process.stdout, "replicating from")
         yield process
@@ -71,4 +73,4 @@ class TwoSiteWriter(BackgroundWorker):
 
 
 def promote(cluster: LocalCluster, *more: str) -> Any:
-    return run_command("promote", "--addresses", cluster.addresses, *more, timeout=60)
+    return run_command("promote", "--cluster", cluster.addresses, *more, timeout=60)

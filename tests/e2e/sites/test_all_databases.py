@@ -109,10 +109,10 @@ def test_follow_all_tracks_the_catalog_and_promote_all_resumes(
             catalog.rename(name, new_name)
 
     swap_names()
-    assert "shop is named wiki here" in run("promote", "--addresses", south, "--all", status=1)
+    assert "shop is named wiki here" in run("promote", "--cluster", south, "--all", status=1)
     swap_names()
     catalog.create("late")
-    assert "Nothing was fenced" in run("promote", "--addresses", south, "--all", status=1)
+    assert "Nothing was fenced" in run("promote", "--cluster", south, "--all", status=1)
     catalog.drop("late")
 
     complete, completed = Switchover.complete, []
@@ -129,8 +129,8 @@ def test_follow_all_tracks_the_catalog_and_promote_all_resumes(
         writer.wait_for_commits(wait_for)
         with monkeypatch.context() as patch:
             patch.setattr(Switchover, "complete", complete_only_two)
-            assert "Run this command again" in run("promote", "--addresses", south, "--all", status=1)
-        result = run_json("promote", "--addresses", south, "--all")
+            assert "Run this command again" in run("promote", "--cluster", south, "--all", status=1)
+        result = run_json("promote", "--cluster", south, "--all")
         writer.wait_for_commits(wait_for)
     assert (result["databases"].keys(), result["forced"]) == ({"1", "news", "shop", "wiki"}, False)
     assert read_entries(f"{south}/shop") == read_entries(f"{south}/news") == ("first", *writer.acknowledged)
@@ -145,7 +145,7 @@ def test_follow_all_tracks_the_catalog_and_promote_all_resumes(
     swap_names()
     with following(tmp_path / "errors", south, "--cluster", north, "--all"):
         wait_for(lambda: is_replicated(south, north), "the old primary replicates, and has the right names")
-    run("promote", "--addresses", north, "--all")
+    run("promote", "--cluster", north, "--all")
     assert last_tids(north) == last_tids(south)
 
 
@@ -212,13 +212,13 @@ def test_a_forced_promotion_from_a_backup_names_the_time_from_which_transactions
         tid = ledgers.transfer("split", "shop", "blog")
     run("backup", locations["shop"], "--cluster", f"{north}/shop")
 
-    assert "--force" in run("promote", "--addresses", south, "--all", status=3)
-    result = run_json("promote", "--addresses", south, "--all", "--force")
+    assert "--force" in run("promote", "--cluster", south, "--all", status=3)
+    result = run_json("promote", "--cluster", south, "--all", "--force")
     assert (read_entries(f"{south}/shop"), read_entries(f"{south}/blog")) == (("first", "split"), ("first",))
     assert last_tids(south)["blog"] <= parse_point_in_time(result["may_be_split_from"]) < tid
-    run("promote", "--addresses", south, "--all", "--site", north)
+    run("promote", "--cluster", south, "--all", "--site", north)
     assert all(each.followed.stopped for each in Catalog(north).list().databases)
-    assert "already accepts writes" in run("promote", "--addresses", south, "--all", status=1)
+    assert "already accepts writes" in run("promote", "--cluster", south, "--all", status=1)
 
 
 def test_a_forced_promotion_reports_a_database_that_was_empty_when_the_command_started(
@@ -238,7 +238,7 @@ def test_a_forced_promotion_reports_a_database_that_was_empty_when_the_command_s
         raise ClientDisconnected("the primary is unreachable")
 
     monkeypatch.setattr(Switchover, "fence", lose_the_primary)
-    result = run_json("promote", "--addresses", south, "--all", "--force")
+    result = run_json("promote", "--cluster", south, "--all", "--force")
     assert (result["databases"].keys(), result["forced"]) == ({"1", "blog", "shop"}, True)
 
 
@@ -248,7 +248,7 @@ def test_a_database_moves_to_another_cluster_and_back_while_a_writer_runs(
 ) -> None:
     north = primary.addresses
     old, new = f"{north}/shop", f"{south}/{name}"
-    run("database", "create", "other", *{name} - {"1"}, "--addresses", south)
+    run("database", "create", "other", *{name} - {"1"}, "--cluster", south)
 
     def move(source: str, target: str) -> None:
         with following(tmp_path / "errors", source, "--cluster", target):
@@ -259,7 +259,7 @@ def test_a_database_moves_to_another_cluster_and_back_while_a_writer_runs(
                 ),
                 "the database to be replicated",
             )
-            run("promote", "--addresses", target)
+            run("promote", "--cluster", target)
         writer.wait_for_commits(wait_for)
 
     db = ZODB.DB(ClientStorage(old, other_site=new))

@@ -326,7 +326,7 @@ def test_one_address_is_enough_for_commands(secured, tmp_path, monkeypatch, entr
     status = json.loads(run("status", address, "--json", "--timeout", "20"))
     assert (sorted(node["node_id"] for node in status["nodes"]), status["quorum"]) == ([1, 2, 3], True)
     assert "leader" in run("member", "list", address)
-    run("database", "create", entrance, "--addresses", address)
+    run("database", "create", entrance, "--cluster", address)
     assert entrance in run("database", "list", address)
     if entrance == "tunnel":
         run("verify", address)

@@ -17,7 +17,7 @@ def test_a_removed_node_redirects_a_client_of_a_database_that_it_does_not_know(t
         nodes.wait_for_features()
         removed = nodes.wait_for_leader() % 3 + 1
         others = ",".join(address for number, address in nodes.members.items() if number != removed)
-        done = CliRunner().invoke(app, ["member", "remove", str(removed), "--addresses", others])
+        done = CliRunner().invoke(app, ["member", "remove", str(removed), "--cluster", others])
         assert done.exit_code == 0, done.output
         nodes.stop(removed)
         Catalog(others, False, SECONDS).create("shop")

@@ -331,7 +331,7 @@ def test_operators_are_logged_by_name_and_others_are_refused(
     monkeypatch.setenv(TLS_VARIABLE, "")  # set by the option
     argv = [
         "transfer-leader",
-        "--addresses",
+        "--cluster",
         secured.nodes.addresses,
         "--tls",
         str(secured.issue("alice", "operator")),
@@ -347,7 +347,7 @@ def test_commands_are_accepted_or_refused_immediately(
     secured: SecuredCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setenv(TLS_VARIABLE, "")  # set by the option
-    more = ["--addresses", secured.nodes.addresses, "--timeout", str(SECONDS)]
+    more = ["--cluster", secured.nodes.addresses, "--timeout", str(SECONDS)]
     done = CliRunner().invoke(app, ["pack", *more, "--tls", str(secured.issue("writer", "writer"))])
     assert done.exit_code == 0, done.output
     monkeypatch.setenv(TLS_VARIABLE, "")

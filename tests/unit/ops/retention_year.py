@@ -162,9 +162,9 @@ class Site(ExitStack):
                 commits.append((self.real, db.storage.lastTransaction()))
 
     def run_upkeep(self) -> None:
-        command("backup", "make", self.backup, "--from", self.nodes.addresses, "--all")
+        command("backup", "make", self.backup, "--cluster", self.nodes.addresses, "--all")
         self._date_files()
-        command("pack", "--addresses", self.nodes.addresses, "--days", KEEP_DAYS, "--scheduled")
+        command("pack", "--cluster", self.nodes.addresses, "--days", KEEP_DAYS, "--scheduled")
         command("backup", "prune", self.backup, "--keep", f"{KEEP_DAYS}d")
         self._date_files()
 

@@ -53,10 +53,10 @@ def test_the_database_comes_from_the_variable_unless_it_is_given(tmp_path: Path)
     assert (bool(listed.stdout), listed.stderr) == (True, "")
     assert run(app, ["log", "--until", "1h"]).stdout == ""
     other = CliRunner(env={"RAFTSTORAGE_URI": "nonsense"}).invoke
-    for args in ([uri], ["--cluster", uri], ["--database", uri], ["--addresses", f"embedded:{tmp_path}/data"]):
+    for args in ([uri], ["--cluster", uri], ["--cluster", uri], ["--cluster", f"embedded:{tmp_path}/data"]):
         assert other(app, ["log", *args]).stdout == listed.stdout
         assert other(app, ["shell", *args, "-c", "print(root['n'])"]).stdout == "1\n"
-    assert "given twice" in other(app, ["log", uri, "--database", uri]).stderr
+    assert "given twice" in other(app, ["log", uri, "--cluster", uri]).stderr
     for command in ("import", "follow"):
         assert "RAFTSTORAGE_URI" not in run(app, [command, "--help"]).stdout
 
@@ -92,7 +92,7 @@ def test_a_relative_time_counts_back_from_now(text: str, seconds: int) -> None:
 
 
 def test_a_dry_run_of_revert_creates_no_database(tmp_path: Path) -> None:
-    arguments = ["revert", "reports", "--at", "1h", "--database", f"embedded:{tmp_path}/data", "--dry-run"]
+    arguments = ["revert", "reports", "--at", "1h", "--cluster", f"embedded:{tmp_path}/data", "--dry-run"]
     done = CliRunner().invoke(app, arguments)
     assert (done.exit_code, "there is no database" in done.stderr) == (1, True)
     assert not list(tmp_path.iterdir())
@@ -106,6 +106,6 @@ def test_pack_rejects_a_unit_that_could_mean_months(tmp_path: Path) -> None:
 @pytest.mark.parametrize("word", ["lsit", "lst", "lists", "lisp"])
 def test_a_mistyped_subcommand_makes_no_backup(word: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.chdir(tmp_path)
-    done = CliRunner().invoke(app, ["backup", word, "--from", "embedded:data"])
+    done = CliRunner().invoke(app, ["backup", word, "--cluster", "embedded:data"])
     assert (done.exit_code, "Did you mean 'list'?" in done.stderr) == (2, True)
     assert not list(tmp_path.iterdir())

@@ -152,7 +152,7 @@ def test_directories_that_were_just_created_become_durable(disk, source, tmp_pat
     commands = {
         "backup": ("backup", directory, "--cluster", source),
         "restore": ("restore", tmp_path / "backup", "--dir", directory),
-        "export": ("export", directory / "Data.fs", "--blob-dir", directory / "blobs", "--from", source),
+        "export": ("export", directory / "Data.fs", "--blob-dir", directory / "blobs", "--cluster", source),
         "keygen": ("backup", "keygen", directory / "key"),
         "certs": ("certs", "init", "--dir", directory),
     }
@@ -171,7 +171,7 @@ def test_only_a_directory_that_can_never_be_synced_is_skipped(source, tmp_path, 
         sync_directory(directory)
 
     monkeypatch.setattr(files, "sync_directory", refuse)
-    run("export", tmp_path / "Data.fs", "--blob-dir", share / "blobs", "--from", source, status=status)
+    run("export", tmp_path / "Data.fs", "--blob-dir", share / "blobs", "--cluster", source, status=status)
     run("certs", "token", "shop", "--role", "reader", "--file", share / "tokens", status=status)
 
 
@@ -333,7 +333,7 @@ def test_export_is_durable(disk, source, tmp_path, batch_size, has_config):
         target[0].write_text(f"<filestorage>\npath {path}\nblob-dir {blobs}\n</filestorage>\n")
     disk.sync_all()
     for count in (4, 8):
-        run("export", *target, "--from", source)
+        run("export", *target, "--cluster", source)
         assert len(list(blobs.rglob("*.blob"))) == count
         assert disk.find_losses(ignore=REBUILT) == []
         add_blobs(source, tmp_path)
@@ -343,12 +343,12 @@ def test_export_is_durable(disk, source, tmp_path, batch_size, has_config):
 @pytest.mark.parametrize("kind", ["new", "empty", "exported", "deleted", "older", "config"])
 def test_resumed_export_includes_durable_blobs_of_the_killed_run(disk, source, tmp_path, kind, has_more):
     path, blobs = disk.root / "Data.fs", disk.root / "blobs"
-    export = "export", path, "--blob-dir", blobs, "--from", source
+    export = "export", path, "--blob-dir", blobs, "--cluster", source
     if kind == "config":
         (config := tmp_path / "target.conf").write_text(
             f"<filestorage>\npath {path}\nblob-dir {blobs}\n</filestorage>"
         )
-        export = "export", config, "--from", source
+        export = "export", config, "--cluster", source
     elif kind == "empty":
         path.touch()
     elif kind == "exported":
@@ -374,7 +374,7 @@ def test_resumed_export_includes_durable_blobs_of_the_killed_run(disk, source, t
 
 @pytest.mark.parametrize("is_new", [False, True])
 def test_resumed_export_refuses_a_file_whose_blob_was_lost(disk, source, tmp_path, is_new):
-    export = "export", disk.root / "Data.fs", "--blob-dir", disk.root / "blobs", "--from", source
+    export = "export", disk.root / "Data.fs", "--blob-dir", disk.root / "blobs", "--cluster", source
     if not is_new:
         run(*export)
         add_blobs(source, tmp_path)
@@ -385,7 +385,7 @@ def test_resumed_export_refuses_a_file_whose_blob_was_lost(disk, source, tmp_pat
 
 
 def test_repeated_export_syncs_only_its_file_and_name(disk, source, monkeypatch):
-    export = "export", disk.root / "Data.fs", "--blob-dir", disk.root / "blobs", "--from", source
+    export = "export", disk.root / "Data.fs", "--blob-dir", disk.root / "blobs", "--cluster", source
     run(*export)
     disk.forget(disk.root, disk.root / "Data.fs")
     monkeypatch.setattr(os, "sync", mock.Mock(side_effect=AssertionError("a finished export needs no such sync")))
@@ -417,10 +417,10 @@ def test_erased_export_cannot_return_once_its_blobs_are_claimed(disk):
 
 
 def test_export_syncs_a_blob_file_that_it_reuses(disk, source, tmp_path):
-    export = "export", disk.root / "Data.fs", "--blob-dir", disk.root / "blobs", "--from", source
+    export = "export", disk.root / "Data.fs", "--blob-dir", disk.root / "blobs", "--cluster", source
     run(*export)
     add_blobs(source, tmp_path, 1)
-    run("export", tmp_path / "other.fs", "--blob-dir", tmp_path / "blobs", "--from", source)
+    run("export", tmp_path / "other.fs", "--blob-dir", tmp_path / "blobs", "--cluster", source)
     newest = max(tmp_path.glob("blobs/**/*.blob"), key=lambda blob: blob.name).parent
     shutil.copytree(newest, disk.root / newest.relative_to(tmp_path))
     run(*export)
@@ -435,10 +435,10 @@ def test_export_without_blobs_syncs_the_name_of_an_existing_file(disk, tmp_path)
 
 def test_export_repairs_an_empty_layout_marker(disk, source):
     path, blobs = disk.root / "Data.fs", disk.root / "blobs"
-    run("export", path, "--blob-dir", blobs, "--from", source)
+    run("export", path, "--blob-dir", blobs, "--cluster", source)
     (blobs / ".layout").write_bytes(b"")
     disk.sync_all()
-    run("export", path, "--blob-dir", blobs, "--from", source)
+    run("export", path, "--blob-dir", blobs, "--cluster", source)
     assert disk.find_losses(ignore=REBUILT) == []
     with closing(ZODB.DB(FileStorage(str(path), blob_dir=str(blobs)))) as db, db.transaction() as connection:
         assert len(Path(connection.root()[0].committed()).read_bytes()) == 100

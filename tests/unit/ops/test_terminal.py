@@ -37,7 +37,7 @@ def database(tmp_path_factory: pytest.TempPathFactory) -> str:
 
 def run(*args: str, address: str, charset: str = "utf-8") -> str:
     """Run a command, and return its output on a terminal with the given encoding."""
-    done = CliRunner(charset=charset).invoke(app, [*args, "--addresses", address])
+    done = CliRunner(charset=charset).invoke(app, [*args, "--cluster", address])
     assert done.exit_code == 0, done.output
     return done.stdout_bytes.decode(charset)
 
@@ -60,7 +60,7 @@ def test_tables_are_shown_in_any_encoding(nobody: str) -> None:
     """
     done = CliRunner(charset="latin-1").invoke(
         app,
-        ["status", "--timeout", "100ms", "--addresses", f"{nobody},localhost{nobody.removeprefix('127.0.0.1')}"],
+        ["status", "--timeout", "100ms", "--cluster", f"{nobody},localhost{nobody.removeprefix('127.0.0.1')}"],
     )
     assert (done.exit_code, nobody in done.stdout) == (1, True), done.output
 
@@ -105,7 +105,7 @@ def test_a_closed_pipe_exits_quietly(database: str, command: str, nobody: str) -
     address = database if command == "log" else nobody
     with os.fdopen(writer, "wb") as output:
         done = subprocess.run(
-            [program, command, "--addresses", address], stdout=output, stderr=subprocess.PIPE, timeout=60
+            [program, command, "--cluster", address], stdout=output, stderr=subprocess.PIPE, timeout=60
         )
     assert (done.returncode, done.stderr) == (EXIT_BROKEN_PIPE, b"")
 

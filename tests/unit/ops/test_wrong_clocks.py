@@ -171,16 +171,16 @@ def read_changes(site: Site, at: str) -> int:
 
 
 def list_log(site: Site, at: str) -> int:
-    return read_value(site.address, bytes.fromhex(command("log", "--addresses", site.address, "--until", at)[:16]))
+    return read_value(site.address, bytes.fromhex(command("log", "--cluster", site.address, "--until", at)[:16]))
 
 
 def show(site: Site, at: str) -> int:
-    shown = command("show", "0x1", "--addresses", site.address, "--at", at, "--json")
+    shown = command("show", "0x1", "--cluster", site.address, "--at", at, "--json")
     return 2 if json.loads(shown)["tid"] == site.tid.hex() else 0
 
 
 def revert(site: Site, at: str, *options: str) -> int:
-    command("revert", "folder", "--addresses", site.address, "--at", at, *options)
+    command("revert", "folder", "--cluster", site.address, "--at", at, *options)
     return read_value(site.address)
 
 
@@ -291,7 +291,7 @@ def test_deletions_go_on_and_keep_the_state_of_their_cutoff(
     built: tuple[str, Site], site: Site, path: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if path == "pack":
-        command("pack", "--addresses", site.address, "--time", site.when.isoformat())
+        command("pack", "--cluster", site.address, "--time", site.when.isoformat())
     elif path == "Database.pack":
         with open_database(site.address) as db:
             db.pack(site.when)
@@ -327,7 +327,7 @@ def test_a_clock_that_is_a_year_ahead_deletes_nothing(
     continue_backup(site)
     if witness == "the node":
         monkeypatch.setenv(TRUSTED_TIME_VARIABLE, str(site.now))
-        command("pack", "--addresses", site.address, "--days", "7")
+        command("pack", "--cluster", site.address, "--days", "7")
     elif witness == "the store":
         clock.set(site.now)
     clock.date_files(Path(site.backup))
@@ -350,7 +350,7 @@ def test_commands_keep_to_the_trusted_time_after_a_reboot_with_a_wrong_clock(
         nodes.stop(1)
         clock.advance(400 * DAY)
         nodes.start(1)
-        command("pack", "--addresses", nodes.addresses, "--days", "7")
+        command("pack", "--cluster", nodes.addresses, "--days", "7")
         assert "held back by 400.0 days" in caplog.text
         with open_database(nodes.addresses) as db:
             db.pack(days=7)
@@ -360,7 +360,7 @@ def test_commands_keep_to_the_trusted_time_after_a_reboot_with_a_wrong_clock(
         clock.date_files(Path(backup))
         command("backup", "prune", backup, "--keep", "7d")
         assert read_value(nodes.addresses, tids[0]) == read_value(BackupStorage(backup, at=tids[0])) == 1
-        assert json.loads(command("pack", "--addresses", nodes.addresses, "--days", "0", "--json"))[
+        assert json.loads(command("pack", "--cluster", nodes.addresses, "--days", "0", "--json"))[
             "removed_records"
         ]
 
@@ -370,7 +370,7 @@ def test_commands_delete_nothing_after_a_running_node_has_seen_its_clock_step(
 ) -> None:
     monkeypatch.setitem(STATES, "is ahead", ((0, 0, 0, 400 * DAY), 400 * DAY))
     site = build(tmp_path, "is ahead", monkeypatch, step=2)
-    command("pack", "--addresses", site.address, "--days", "7")
+    command("pack", "--cluster", site.address, "--days", "7")
     command("backup", "prune", site.backup, "--keep", "7d")
     assert read_backup(site, site.tid.hex()) == read_value(site.address, site.tid) == 2
 

@@ -47,7 +47,7 @@ def looks_good(db: Database) -> None:
 @pytest.mark.parametrize("path", ["reports.may", "reports"])
 def test_revert_restores_one_folder(db_address: str, tmp_path: Path, gone: str, path: str) -> None:
     then = (tmp_path / "then").read_text()
-    command = ["revert", path, "--at", then, "--addresses", db_address]
+    command = ["revert", path, "--at", then, "--cluster", db_address]
     if (gone, path) == ("changed", "reports"):
         command += ["--shared", "include"]  # `index` also refers to `may`
     if gone == "packed away":
@@ -72,7 +72,7 @@ def test_revert_restores_one_folder(db_address: str, tmp_path: Path, gone: str, 
 @pytest.mark.integration
 def test_path_that_did_not_exist_is_reported(db_address: str, tmp_path: Path) -> None:
     then = (tmp_path / "then").read_text()
-    done = CliRunner().invoke(app, ["revert", "reports.june", "--at", then, "--addresses", db_address])
+    done = CliRunner().invoke(app, ["revert", "reports.june", "--at", then, "--cluster", db_address])
     assert (done.exit_code, "reports.june did not exist at that time" in done.output) == (1, True)
 
 

@@ -138,7 +138,7 @@ def check_random_graph(rng, db_address):
                 site.change(connection, ["edit", "edit", "edit", "add", "link", "delete"])
         shared = rng.choice([None, "include", "skip"])
         expected, listed = predict(site, then, keys, numbers, shared)
-        command = ["revert", ".".join(["site", *keys]), "--at", tid.hex(), "--addresses", db_address, "--json"]
+        command = ["revert", ".".join(["site", *keys]), "--at", tid.hex(), "--cluster", db_address, "--json"]
         command += ["--shared", shared] if shared else []
     for is_dry_run in (True, False):
         done = CliRunner().invoke(app, command + ["--dry-run"] * is_dry_run, catch_exceptions=False)

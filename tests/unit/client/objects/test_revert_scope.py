@@ -51,7 +51,7 @@ def last_tid(db_address):
 
 
 def revert(db_address, path, at, *options):
-    command = ["revert", path, "--at", at, "--addresses", db_address, *options]
+    command = ["revert", path, "--at", at, "--cluster", db_address, *options]
     return CliRunner().invoke(app, command, catch_exceptions=False)
 
 
@@ -317,7 +317,7 @@ def test_the_refusals_of_undo_name_the_plone_script_only_for_zope(db_address, ke
                 connection.root[key] = value
             tids.append(last_tid(db_address))
     for tid, refusal in ((tids[0], "a later transaction"), ("0" * 15 + "1", "there is no transaction")):
-        done = CliRunner().invoke(app, ["undo", tid, "--addresses", db_address], catch_exceptions=False)
+        done = CliRunner().invoke(app, ["undo", tid, "--cluster", db_address], catch_exceptions=False)
         assert (done.exit_code, refusal in done.stderr, "undelete.py" in done.stderr) == (1, True, is_zope)
 
 

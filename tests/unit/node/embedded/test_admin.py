@@ -28,21 +28,21 @@ def test_commands_are_served_by_the_owning_process(disk_directory: Path, monkeyp
             connection.root["n"] = 1
         tid = db.storage.lastTransaction()
         assert "2 transactions" in run("backup", backup, "--cluster", address)
-        assert "the first" in run("log", "--addresses", address)
-        run("undo", tid.hex(), "--addresses", address)
+        assert "the first" in run("log", "--cluster", address)
+        run("undo", tid.hex(), "--cluster", address)
         run("shell", address, "--command", "root['n'] = 2; transaction.commit()")
-        run("revert", "0x0", "--at", tid.hex(), "--addresses", address)
+        run("revert", "0x0", "--at", tid.hex(), "--cluster", address)
         run("export", f"{disk_directory}/Data.fs", "--cluster", address)
-        run("pack", "--addresses", address)
+        run("pack", "--cluster", address)
         (copy,) = list_subscriptions(db.storage.cluster)
-        assert "all is well" in run("status", "--addresses", address)
-        assert f"node 1 at {address}: " in run("verify", "--references", "--addresses", address)
-        assert str(os.getpid()) in run("clients", "--addresses", address)
-        assert copy.name in run("unsubscribe", os.path.relpath(backup), "--addresses", address)
+        assert "all is well" in run("status", "--cluster", address)
+        assert f"node 1 at {address}: " in run("verify", "--references", "--cluster", address)
+        assert str(os.getpid()) in run("clients", "--cluster", address)
+        assert copy.name in run("unsubscribe", os.path.relpath(backup), "--cluster", address)
         assert list_subscriptions(db.storage.cluster) == []
         with db.transaction() as connection:
             assert connection.root["n"] == 1
     assert not (disk_directory / "data" / "socket").exists()
-    assert "intact" in run("verify", "--addresses", address)
+    assert "intact" in run("verify", "--cluster", address)
     with open_database(f"backup:{backup}") as old, old.connect() as connection:
         assert connection.root["n"] == 1

@@ -37,7 +37,7 @@ def test_exit_status_distinguishes_a_deleted_node_from_a_failure(
 
     monkeypatch.setattr(members, "socket", SimpleNamespace(gaierror=socket.gaierror, getaddrinfo=getaddrinfo))
     (port,) = free_ports(1)
-    args = ["member", "leave", "pod-3:7441", "--addresses", f"127.0.0.1:{port}", "--timeout", "0.1"]
+    args = ["member", "leave", "pod-3:7441", "--cluster", f"127.0.0.1:{port}", "--timeout", "0.1"]
     done = CliRunner().invoke(app, args)
     assert done.exit_code == status, done.output
     assert "no leader was found" in done.output

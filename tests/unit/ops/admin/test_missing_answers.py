@@ -61,7 +61,7 @@ def create_database(node, name):
 def test_drop_waits_for_a_slow_status(shared_nodes, delay):
     create_database(shared_nodes, "slow")
     delay("Status", SLOW_SECONDS)
-    status, output = run("database", "drop", "slow", "--yes", "--database", shared_nodes.addresses)
+    status, output = run("database", "drop", "slow", "--yes", "--cluster", shared_nodes.addresses)
     assert (status, output.startswith("dropped slow")) == (0, True), output
 
 
@@ -69,7 +69,7 @@ def test_drop_distinguishes_a_missing_status_from_a_missing_database(shared_node
     create_database(shared_nodes, "silent")
     delay("Status", SECONDS)
     for name, reason in (("silent", "no node has reported its clients"), ("absent", "no such database")):
-        status, output = run("database", "drop", name, "--yes", "--database", shared_nodes.addresses, timeout=2)
+        status, output = run("database", "drop", name, "--yes", "--cluster", shared_nodes.addresses, timeout=2)
         assert (status, reason in output) == (1, True), output
     assert "silent" in [each.name for each in Catalog(shared_nodes.addresses, timeout=SECONDS).list().databases]
 
@@ -91,10 +91,10 @@ def test_verify_waits_for_the_leader_before_it_reports_a_missing_database(shared
     assert (status, "there is no database 'absent'" in output, timeouts) == (1, True, {SECONDS}), output
 
 
-@pytest.mark.parametrize("arguments", [[], ["end", "1a", "--database"]], ids=["list", "end"])
+@pytest.mark.parametrize("arguments", [[], ["end", "1a", "--cluster"]], ids=["list", "end"])
 def test_clients_does_not_take_silence_for_an_empty_list(shared_nodes, delay, arguments):
     delay("Clients", SECONDS)
-    status, output = run("clients", *(arguments or ["--database"]), shared_nodes.addresses, timeout=1)
+    status, output = run("clients", *(arguments or ["--cluster"]), shared_nodes.addresses, timeout=1)
     assert (status, "no client" in output) == (1, False), output
 
 
@@ -194,7 +194,7 @@ def test_a_signal_ends_a_waiting_command_quietly(shared_nodes, delay, method, ar
         2
     ]  # a task outlives its channel only while other channels are closed
     addresses = ",".join(f"{host}:{port}" for host in ("127.0.0.1", "localhost", "LOCALHOST"))
-    options = ["--database", addresses, f"--timeout={SECONDS}"]
+    options = ["--cluster", addresses, f"--timeout={SECONDS}"]
     command = [sys.executable, "-m", "raftstorage", *arguments, *options]
     with subprocess.Popen(command, stderr=subprocess.PIPE, text=True) as process:
         assert is_called.wait(SECONDS)

@@ -512,7 +512,7 @@ def test_a_single_node_is_healthy_without_the_other_default_addresses(run_status
 
 
 def test_an_explicit_address_that_does_not_respond_is_reported(run_status: RunStatus) -> None:
-    status, report = run_status(cluster_of(1, leader=1), "--addresses", "127.0.0.1:7441,127.0.0.1:7442")
+    status, report = run_status(cluster_of(1, leader=1), "--cluster", "127.0.0.1:7441,127.0.0.1:7442")
     assert (status, addresses_in(report)) == (0, [7441, 7442])
     assert [finding["text"] for finding in report["findings"]] == ["127.0.0.1:7442 does not respond (refused)"]
 
@@ -573,7 +573,7 @@ def test_a_member_that_does_not_listen_at_its_address_is_reported(run_status: Ru
     """The member has dialled the leader, so it is connected, but clients cannot reach it."""
     replies = cluster_of(3, leader=1)
     del replies[ADDRESSES[3]]
-    status, report = run_status(replies, "--strict", "--addresses", ADDRESSES[1])
+    status, report = run_status(replies, "--strict", "--cluster", ADDRESSES[1])
     assert (status, addresses_in(report)) == (1, [7441, 7442, 7443])
 
 
@@ -594,7 +594,7 @@ def test_addresses() -> None:
 
 @pytest.mark.parametrize("command", ["member list", "transfer-leader"])
 def test_a_command_that_needs_a_port_explains_how_to_serve_a_directory(command: str) -> None:
-    result = CliRunner().invoke(app, [*command.split(), "--addresses", "embedded:./my data"])
+    result = CliRunner().invoke(app, [*command.split(), "--cluster", "embedded:./my data"])
     assert result.exit_code == 2
     assert (
         "raftstorage serve --dir './my data'`, then repeat the command with --cluster 127.0.0.1:7441"

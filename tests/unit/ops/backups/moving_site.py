@@ -39,7 +39,7 @@ class MovingSite(ExitStack):
             return db.lastTransaction()
 
     def back_up(self, status=0):
-        return run("backup", self.backup, "--from", self.nodes.addresses, "--all", status=status)
+        return run("backup", self.backup, "--cluster", self.nodes.addresses, "--all", status=status)
 
     def replicate(self):
         """Start a secondary site, and let it catch up once."""
@@ -60,5 +60,5 @@ class MovingSite(ExitStack):
         if force:
             self.nodes.stop(1)
         options = ["--force", "--gone", "--timeout", "2"] if force else []
-        run("promote", "--all", "--database", self.standby.addresses, *options)
+        run("promote", "--all", "--cluster", self.standby.addresses, *options)
         self.nodes, self.standby = self.standby, None

@@ -59,7 +59,7 @@ def test_the_run_saves_the_data_and_warns_until_the_backup_is_unsubscribed(job, 
         assert job.missing() == [job.name]
 
     advice = shlex.split(caplog.messages[0].rpartition("raftstorage ")[2])
-    run_cli(0, *advice, "--addresses", job.address)
+    run_cli(0, *advice, "--cluster", job.address)
     caplog.clear()
     job.run(0, "--require-existing")
     assert (caplog.messages, job.missing()) == ([], [])

@@ -49,7 +49,7 @@ def test_point_in_time_after_the_end_of_the_backup(tmp_path: Path, monkeypatch: 
         )
         for more in ([f"--backup={location}"], []):
             assert "Times are in UTC" in refused(
-                "revert", "n", "--at", (now + hours).isoformat(), f"--addresses={source}", *more
+                "revert", "n", "--at", (now + hours).isoformat(), f"--cluster={source}", *more
             )
         db.run(lambda connection: connection.root().update(n=1))
         with pytest.raises(module.NoSuchMoment, match=db.storage.lastTransaction().hex()):

@@ -23,9 +23,9 @@ def first(connection):
 DATABASE_COMMANDS = [
     "migrate embedded:data",
     "migrate raftstorage+embedded://data",
-    "undo --addresses embedded:data 0400000000000000",
+    "undo --cluster embedded:data 0400000000000000",
     "pack embedded:data",
-    "revert --addresses embedded:data folder --at 2026-01-01T00:00Z",
+    "revert --cluster embedded:data folder --at 2026-01-01T00:00Z",
     "blobs offload ./store --cluster embedded:data",
     "blobs adopt ./store --cluster embedded:data",
     "blobs repair ./store --cluster embedded:data --backup ./backup",

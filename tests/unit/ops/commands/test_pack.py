@@ -49,7 +49,7 @@ def addresses(tmp_path: Path) -> str:
 @pytest.fixture
 def invoke(addresses: str) -> Invoke:
     def run(*arguments: str) -> tuple[int, str]:
-        result = CliRunner().invoke(app, ["pack", "--addresses", addresses, *arguments])
+        result = CliRunner().invoke(app, ["pack", "--cluster", addresses, *arguments])
         return result.exit_code, result.output
 
     return run
@@ -64,7 +64,7 @@ def test_the_address_may_be_a_positional_argument(addresses: str) -> None:
     assert len(result.output.splitlines()) == 2
     for extra, error in (
         ([addresses, "more"], "unexpected extra argument"),
-        (["--addresses", addresses, addresses], "The database is given twice"),
+        (["--cluster", addresses, addresses], "The database is given twice"),
     ):
         result = run(app, ["log", *extra])
         assert (result.exit_code, error in result.output) == (2, True)
@@ -172,7 +172,7 @@ def test_a_time_slightly_in_the_future_means_now(addresses: str, invoke: Invoke)
 
 
 def test_no_leader_and_old_members(nobody: str) -> None:
-    result = CliRunner().invoke(app, ["pack", "--addresses", nobody, "--timeout", "0.2"])
+    result = CliRunner().invoke(app, ["pack", "--cluster", nobody, "--timeout", "0.2"])
     assert result.exit_code == 1
     with (
         mock.patch.object(Cluster, "open", lambda self, timeout: None),
@@ -257,7 +257,7 @@ def test_packing_to_a_time_from_the_log_keeps_the_state_at_that_time(addresses: 
     fill(addresses)
 
     def run_cli(*arguments: str) -> str:
-        result = CliRunner().invoke(app, [*arguments, "--addresses", addresses])
+        result = CliRunner().invoke(app, [*arguments, "--cluster", addresses])
         assert result.exit_code == 0, result.output
         return result.output
 

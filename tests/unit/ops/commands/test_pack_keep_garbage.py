@@ -60,9 +60,9 @@ def test_the_mark_lasts_until_a_pack_overrides_it(db_address, tmp_path, event):
     run("keep-garbage", db_address)
     (*_, (before, _), (marking, _)) = all_records(db_address)[1]
     if event == "undo":
-        run("undo", marking.hex(), "--addresses", db_address)
+        run("undo", marking.hex(), "--cluster", db_address)
     elif event == "revert":
-        run("revert", "0x0", "--at", before.hex(), "--addresses", db_address)
+        run("revert", "0x0", "--at", before.hex(), "--cluster", db_address)
     elif event == "restore":
         run("backup", tmp_path / "backup", "--cluster", db_address)
         run("restore", tmp_path / "backup", "--dir", tmp_path / "restored")

@@ -38,7 +38,7 @@ def frame(
         return [each for each in statuses if addresses is None or each.address in addresses]
 
     monkeypatch.setattr(StatusClient, "query", query_status)
-    result = CliRunner(charset=charset).invoke(app, ["top", "--addresses", ADDRESSES, *arguments])
+    result = CliRunner(charset=charset).invoke(app, ["top", "--cluster", ADDRESSES, *arguments])
     return result.exit_code, result.output
 
 
@@ -101,6 +101,6 @@ def test_ctrl_c_returns_the_last_quorum_state(monkeypatch: pytest.MonkeyPatch) -
 
 
 def test_bad_addresses() -> None:
-    result = CliRunner().invoke(app, ["top", "--addresses", "nonsense"])
+    result = CliRunner().invoke(app, ["top", "--cluster", "nonsense"])
     assert result.exit_code == 2
     assert "not an address of the form host:port: 'nonsense'" in result.output

@@ -20,7 +20,7 @@ pytestmark = pytest.mark.integration
 
 
 def log(db_address: str, *arguments: str) -> tuple[int, list[str]]:
-    done = CliRunner().invoke(app, ["log", "--addresses", db_address, *arguments])
+    done = CliRunner().invoke(app, ["log", "--cluster", db_address, *arguments])
     return done.exit_code, done.output.splitlines()
 
 

@@ -61,7 +61,7 @@ def test_undo_fails_at_the_limit_and_changes_nothing(hosting):
     storage = hosting.database().storage
     first = store(storage, 1, b"\x80\x03cshop\nOrder\n.}V_trees\n" + LARGE_MEMO + b"s.")
     second = store(storage, 1, b"\x80\x03cshop\nOrder\n.}.", first)
-    with start("undo", second.hex(), "--addresses", hosting.addresses) as process:
+    with start("undo", second.hex(), "--cluster", hosting.addresses) as process:
         assert "ulimit -d" in process.communicate(timeout=SECONDS)[0]
         assert process.returncode == 1
     assert hosting.storage().lastTransaction() == second
@@ -70,7 +70,7 @@ def test_undo_fails_at_the_limit_and_changes_nothing(hosting):
 @pytest.mark.integration
 def test_browse_fails_only_the_page_that_reaches_the_limit(hosting):
     storage, fetch = hosting.database().storage, build_opener(ProxyHandler({})).open
-    with start("browse", "--no-open", "--addresses", hosting.addresses) as process:
+    with start("browse", "--no-open", "--cluster", hosting.addresses) as process:
         url = process.stdout.readline().strip()
         for number, value in enumerate([LARGE_MEMO, LARGE_CALL], 1):
             store(storage, number, COLLECTION + b"}V_trees\n" + value + b"s.")

@@ -73,7 +73,7 @@ class Backup(Operation, row="backup make"):
     names = NAMES
 
     def arguments(self):
-        return self.world.backup, "--from", self.world.nodes.addresses, "--all"
+        return self.world.backup, "--cluster", self.world.nodes.addresses, "--all"
 
     def check_done(self, name):
         assert self.world.current[name] in self.world.restorable(name)
@@ -124,7 +124,7 @@ class Unsubscribe(Operation, row="unsubscribe"):
     names, uses_stores = NAMES, False
 
     def arguments(self):
-        return self.world.backup, "--addresses", self.world.nodes.addresses
+        return self.world.backup, "--cluster", self.world.nodes.addresses
 
     def check_done(self, name):
         assert not self.world.status(name).copies
@@ -148,7 +148,7 @@ class RestoreAll(Operation, row="restore --all"):
         self.target = self.world.start_cluster("target")
 
     def arguments(self):
-        return self.world.backup, "--all", "--to", self.target.addresses
+        return self.world.backup, "--all", "--cluster", self.target.addresses
 
     def check_done(self, name):
         assert self.world.read(name, self.world.address(name, self.target)) == self.world.saved[name]
@@ -178,21 +178,27 @@ class Follow(RestoreAll, row="follow"):
 
 class Import(RestoreToDirectory, row="import"):
     def arguments(self):
-        return f"backup:{self.world.archive(SHOP).store.name}", "--to", f"embedded:{self.world.output}"
+        return f"backup:{self.world.archive(SHOP).store.name}", "--cluster", f"embedded:{self.world.output}"
 
 
-class ImportOntoOtherData(Operation, row="import --to"):
+class ImportOntoOtherData(Operation, row="import --cluster"):
     """The target has transactions that the source lacks, so there is no right outcome but a refusal."""
 
     def arguments(self):
-        return f"backup:{self.world.archive(SHOP).store.name}", "--to", self.world.address(SHOP)
+        return f"backup:{self.world.archive(SHOP).store.name}", "--cluster", self.world.address(SHOP)
 
 
 class Export(Operation, row="export"):
     uses_stores = False
 
     def arguments(self):
-        return self.world.output, "--from", self.world.address(SHOP), "--blob-dir", self.world.directory / "files"
+        return (
+            self.world.output,
+            "--cluster",
+            self.world.address(SHOP),
+            "--blob-dir",
+            self.world.directory / "files",
+        )
 
     def check_done(self, name):
         storage = FileStorage(str(self.world.output), blob_dir=str(self.world.directory / "files"))
@@ -226,7 +232,15 @@ class Recover(Operation, row="recover"):
 class RestoreInPlace(Operation, row="restore --in-place"):
     def arguments(self):
         world = self.world
-        return world.backup, "--to", world.address(SHOP), "--in-place", "--yes", "--at", world.tid(SHOP, 1).hex()
+        return (
+            world.backup,
+            "--cluster",
+            world.address(SHOP),
+            "--in-place",
+            "--yes",
+            "--at",
+            world.tid(SHOP, 1).hex(),
+        )
 
     def check_done(self, name):
         assert self.world.read(name) == 1
@@ -236,7 +250,7 @@ class Revert(RestoreInPlace, row="revert"):
     def arguments(self):
         world = self.world
         at = world.tid(SHOP, 1).hex()
-        return "folder", "--backup", world.backup, "--database", world.address(SHOP), "--at", at
+        return "folder", "--backup", world.backup, "--cluster", world.address(SHOP), "--at", at
 
 
 class Undo(Operation, row="undo"):
@@ -247,7 +261,7 @@ class Undo(Operation, row="undo"):
             *_, self.previous, self.last = (each.tid for each in storage.iterator())
 
     def arguments(self):
-        return self.last.hex(), "--database", self.world.address(SHOP)
+        return self.last.hex(), "--cluster", self.world.address(SHOP)
 
     def check_done(self, name):
         assert self.world.read(name) == self.world.versions[name][self.previous]
@@ -348,7 +362,7 @@ class Drop(Operation, row="database drop"):
     uses_stores = False
 
     def arguments(self):
-        return SHOP, "--addresses", self.world.nodes.addresses, "--yes", "--force"
+        return SHOP, "--cluster", self.world.nodes.addresses, "--yes", "--force"
 
     def check_done(self, name):
         assert self.world.status(name) is None
@@ -359,7 +373,7 @@ class EndCopy(Operation, row="end-copy"):
     uses_stores = False
 
     def arguments(self):
-        return "--database", self.world.address(SHOP)
+        return "--cluster", self.world.address(SHOP)
 
     def check_done(self, name):
         with self.world.connect(name) as cluster:
@@ -430,7 +444,7 @@ class Offload(Operation, row="blobs offload"):
     def arguments(self):
         return (
             self.world.blob_store,
-            "--from",
+            "--cluster",
             self.world.nodes.addresses,
             "--after=0",
             "--min-size=1",
@@ -463,7 +477,7 @@ class Offload(Operation, row="blobs offload"):
         if self.unused and not any(world.status(each).packed.strip(b"\0") for each in NAMES):
             assert kept == needed
         assert self.unused not in world.offloaded()
-        run("blobs", "verify", self.world.blob_store, "--from", self.world.nodes.addresses, "--read")
+        run("blobs", "verify", self.world.blob_store, "--cluster", self.world.nodes.addresses, "--read")
 
 
 class Repair(Offload, row="blobs repair"):
@@ -477,7 +491,7 @@ class Repair(Offload, row="blobs repair"):
         open_blob_store(self.world.blob_store).remove(lost)
 
     def arguments(self):
-        return self.world.blob_store, "--from", self.world.nodes.addresses, "--backup", self.world.backup
+        return self.world.blob_store, "--cluster", self.world.nodes.addresses, "--backup", self.world.backup
 
 
 class Adopt(Offload, row="blobs adopt"):
@@ -485,4 +499,4 @@ class Adopt(Offload, row="blobs adopt"):
         self.offload()
 
     def arguments(self):
-        return self.world.blob_store, "--from", self.world.nodes.addresses, "--yes"
+        return self.world.blob_store, "--cluster", self.world.nodes.addresses, "--yes"

@@ -102,7 +102,7 @@ def failed_over(world):
     world.back_up()
     primary.stop(1)
     world.nodes = promoted
-    run("promote", "--all", "--database", promoted.addresses, "--force", "--gone", "--timeout", "2")
+    run("promote", "--all", "--cluster", promoted.addresses, "--force", "--gone", "--timeout", "2")
     world.write(SHOP, SAVED + 3)
     yield
 
@@ -123,7 +123,7 @@ def encrypt_backup(world):
 
 def restored_in_place(world):
     at = world.tid(SHOP, 2).hex()
-    run("restore", world.backup, "--to", world.address(SHOP), "--in-place", "--at", at, "--yes")
+    run("restore", world.backup, "--cluster", world.address(SHOP), "--in-place", "--at", at, "--yes")
     world.versions[SHOP][world.status(SHOP).last_tid] = world.current[SHOP] = 2
     yield
 

@@ -111,7 +111,7 @@ class World(ExitStack):
             self.versions[name][db.lastTransaction()] = self.current[name] = version
 
     def back_up(self):
-        run("backup", self.backup, "--from", self.nodes.addresses, "--all")
+        run("backup", self.backup, "--cluster", self.nodes.addresses, "--all")
         self.saved = dict(self.current)
 
     def replicate(self, source, address, name, nodes):
