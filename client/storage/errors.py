@@ -88,7 +88,7 @@ class EmbeddedError(cluster.EmbeddedError, POSException.StorageSystemError):
     __doc__ = cluster.EmbeddedError.__doc__
 
 
-class DirectoryInUse(cluster.DirectoryInUse, EmbeddedError, LockError):
+class DirectoryInUse(cluster.DirectoryInUse, EmbeddedError, LockError):  # type: ignore[misc]
     """Another process is using the directory of an `embedded:` storage.
 
     This is a LockError, as with FileStorage.
