@@ -17,10 +17,11 @@ from typing import Any
 from grpc_health.v1 import health_pb2_grpc
 from raftstorage.node.diagnostics.installation import Adviser
 from raftstorage.node.diagnostics.problems import format_problem
-from raftstorage.node.options import NodeOptions
+from raftstorage.node.options import NodeOptions, OptionError
+from raftstorage.node.rpc.accounts import create_account_guard
 from raftstorage.node.rpc.auth import Authorizer, TokenFile
 from raftstorage.node.rpc.limits import message_limit
-from raftstorage.node.rpc.server import Server
+from raftstorage.node.rpc.server import Server, allow_all
 from raftstorage.node.rpc.x509 import (
     ClientCertificate,
     RevocationList,
@@ -57,8 +58,8 @@ class Security:
     Args:
         files: The TLS files, or None to disable TLS.
         tokens: The file of client access tokens.
-        plain: Allow plaintext connections.
-        exposed: Other machines can reach the port without TLS, and `--insecure` was not given. Causes a warning.
+        plain: Allow plaintext connections from anyone. Without it and without TLS, the node serves only its own
+            account and root.
         probes: The host:port of a plaintext health service, for Kubernetes probes, which do not support TLS.
         host: The host name or IP address that this node advertises.
         has_peers: The cluster has other members. Without them, the certificate may lack the role `peer`, and also
@@ -76,7 +77,6 @@ class Security:
         tokens: Path | None = None,
         *,
         plain: bool = True,
-        exposed: bool = False,
         probes: str = "",
         host: str = "",
         has_peers: bool = False,
@@ -93,7 +93,6 @@ class Security:
             else Access(files, allow_plaintext=plain, is_node=True, find_loss=self._find_loss)
         )
         self._plain = plain
-        self._is_exposed = exposed
         self._context = None if self.access is None else _server_context(self.access)
         self._in_use = None if self._context is None else self._context()
         self._tokens = TokenFile(tokens)
@@ -105,21 +104,23 @@ class Security:
         # The latest result of `find_certificate_problem`, and the state of the files and the clock that it is for.
         self._certificate_problem = ""
         self._verified_state: object = None
-        if self._is_exposed:
-            log.warning("%s", EXPOSED_PORT_WARNING)
         if problem := self.find_certificate_problem() or self._find_missing_host():
             log.warning("%s", problem)
 
     @classmethod
     def from_options(cls, options: NodeOptions) -> Security:
-        """Build the security settings from a node's options."""
+        """Build the security settings from a node's options. Raises OptionError if they would expose the data."""
         tls = TlsFiles.from_directory(options.tls) if isinstance(options.tls, Path) else options.tls
-        exposed = tls is None and not options.insecure and not is_loopback(options.listen_address)
+        if tls is None and not options.insecure and not is_loopback(options.listen_address):
+            raise OptionError(
+                f"refusing to listen on {options.listen_address} without TLS: anyone who can reach that address "
+                "could read and change all data. Add --tls (docs/operations/security.md), or --insecure to "
+                "allow that"
+            )
         return cls(
             tls,
             options.tokens,
             plain=options.insecure,
-            exposed=exposed,
             probes=options.health,
             host=partition_address(options.advertised)[0],
             has_peers=bool(options.others or options.standby),
@@ -129,7 +130,8 @@ class Security:
     def create_server(self, max_connections: int) -> Server:
         """Create the gRPC server for this node's port."""
         if self.files is None or self._context is None:
-            return Server(max_connections=max_connections, message_limit=message_limit)
+            guard = allow_all if self._plain else create_account_guard()
+            return Server(guard=guard, max_connections=max_connections, message_limit=message_limit)
         return Server(
             guard=self._authorizer.guard,
             tls=self._current_context,
@@ -217,7 +219,7 @@ class Security:
 
     def problems(self) -> list[str]:
         """Return the current security problems for `raftstorage status`, one line each."""
-        found = [EXPOSED_PORT_WARNING] if self._is_exposed else []
+        found = []
         if self.access is not None and self.access.material.problem:
             found.append(_describe_unloadable("certificate", self.access.material.problem))
         elif problem := self.find_certificate_problem():
@@ -239,12 +241,6 @@ class Security:
 
 #: The security settings of the node that the current task belongs to.
 SECURITY: ContextVar[Security] = ContextVar("raftstorage-security", default=Security())  # noqa: B039 - never changed
-
-
-EXPOSED_PORT_WARNING = format_problem(
-    "anyone who can reach this node's port can read and change all data",
-    "use --tls, or --insecure if this is intended (see docs/operations/security.md)",
-)
 
 
 @lru_cache(maxsize=1)  # every `Reloader` asks, and the handshake blocks the event loop

@@ -200,7 +200,8 @@ class NodeConfig:
     )
     insecure: bool = _option(
         Group.TLS, "", False,
-        "Allow plaintext connections from other machines. With --tls, accept both on the same port.",
+        "Give full access to anyone who connects in plaintext. With --tls, accept both on the same port. With "
+        "neither option, the node serves only its own account and root, on a loopback address.",
     )
     health: str = _option(
         Group.NETWORK, "HOST:PORT", "",

@@ -31,7 +31,7 @@ class NemesisCluster(LocalCluster):
         **options: str | int | float,
     ) -> None:
         self.network = network
-        super().__init__(len(network), directory, options=options)
+        super().__init__(len(network), directory, options=options, insecure=True)
         self._disks = {i: SmallDisk(self.directory / f"disk-{self.node_id(i)}", DISK_BYTES) for i in small_disks}
         self._syncs: dict[int, SyncFaults] = {}
 

@@ -12,29 +12,29 @@ from unittest.mock import Mock
 import pytest
 from raftstorage.node.main import EXIT_OPTIONS, main
 from raftstorage.node.options import NodeOptions, OptionError
-from raftstorage.node.rpc.tls import EXPOSED_PORT_WARNING, REVERIFY_SECONDS, Security
+from raftstorage.node.rpc.tls import REVERIFY_SECONDS, Security
 from raftstorage.proto.transport.tls import TlsFiles
 
 from tests.support.certificates import DAY, Authority
 
 
 @pytest.mark.parametrize(
-    ("address", "insecure", "problems"),
+    ("addresses", "is_exposed"),
     [
-        ("127.0.0.1:7441", False, []),
-        ("localhost:7441", False, []),
-        ("[::1]:7441", False, []),
-        ("10.0.0.1:7441", False, [EXPOSED_PORT_WARNING]),
-        ("node-1:7441", False, [EXPOSED_PORT_WARNING]),
-        ("10.0.0.1:7441", True, []),
+        ([], False),
+        (["--listen=localhost:7441"], False),
+        (["--listen=[::1]:7441"], False),
+        (["--listen=127.0.0.1:7441", "--advertise=node-1:7441"], False),
+        (["--listen=192.0.2.1:7441"], True),
+        (["--listen=0.0.0.0:7441", "--advertise=localhost:7441"], True),
+        (["--member=2=node-2:7441", "--id=2"], True),
     ],
 )
-def test_an_unintentionally_exposed_port_is_reported(
-    tmp_path: Path, address: str, insecure: bool, problems: list[str], caplog: pytest.LogCaptureFixture
-) -> None:
-    security = Security.from_options(NodeOptions(0, tmp_path, listen=address, alone=True, insecure=insecure))
-    assert (security.problems(), security.access) == (problems, None)
-    assert [each.getMessage() for each in caplog.records] == problems
+def test_an_exposed_port_needs_tls_or_insecure(tmp_path: Path, addresses: list[str], is_exposed: bool) -> None:
+    check = ["--check", f"--dir={tmp_path}/data", "--id=1", "--member=1=127.0.0.1:7441", *addresses]
+    assert main(check) == (EXIT_OPTIONS if is_exposed else 0)
+    assert main([*check, "--insecure"]) == 0
+    assert main([*check, f"--tls={Authority().issue(tmp_path / 'tls', 'peer')}"]) == 0
 
 
 @pytest.mark.parametrize(
