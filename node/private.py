@@ -36,7 +36,7 @@ from raftstorage.proto.addresses import UNIX_PREFIX
 from raftstorage.proto.util.event_loop import new_event_loop
 from raftstorage.proto.util.malloc import keep_freed_memory
 from raftstorage.proto.util.open_files import raise_open_files_limit
-from raftstorage.proto.util.overrides import override
+from typing_extensions import override
 
 
 class _PrivateOptions(NodeOptions):

@@ -72,7 +72,7 @@ jobs:
           python3 -m venv .venv
           .venv/bin/pip install -q ".[test]"
           python3 -m venv .cache/plone
-          .cache/plone/bin/pip install -q -c "${{ matrix.constraints }}" Plone ".[backup,node,zodb]"
+          .cache/plone/bin/pip install -q -c "${{ matrix.constraints }}" Plone ".[backup,node]"
           "$CONDA/bin/conda" create -q -y -p "$PWD/.cache/seaweedfs" --override-channels -c conda-forge 'seaweedfs>=4.18'
       - name: Recover deleted content
         run: |

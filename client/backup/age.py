@@ -18,7 +18,7 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X
 from cryptography.hazmat.primitives.ciphers.aead import ChaCha20Poly1305
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
-from raftstorage.proto.util.overrides import override
+from typing_extensions import override
 
 FILE_KEY_BYTES = NONCE_BYTES = TAG_BYTES = 16
 CHUNK_BYTES = 64 << 10

@@ -12,7 +12,7 @@ from raftstorage.client.errors import ClientDisconnected, ClusterError, RequestR
 from raftstorage.client.routing.payload import Body
 from raftstorage.client.routing.retry import OVERLOAD_REASONS, UNKNOWN_OUTCOME_REASONS, Send, error_after_send
 from raftstorage.proto import storage_pb2 as pb
-from raftstorage.proto.util.overrides import override
+from typing_extensions import override
 
 #: How long `open` waits for the process that owns the directory, which may be busy or suspended.
 OWNER_TIMEOUT_SECONDS = 6.0

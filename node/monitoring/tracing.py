@@ -23,8 +23,8 @@ from raftstorage.node.replica.log_writer import LogWriter
 from raftstorage.node.replica.state import DriverView, Observer, Transport
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.util.extras import missing_extra_message
-from raftstorage.proto.util.overrides import override
 from raftstorage.proto.util.tracing import from_traceparent, to_traceparent
+from typing_extensions import override
 
 if TYPE_CHECKING:
     from opentelemetry.context import Context

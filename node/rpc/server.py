@@ -38,7 +38,7 @@ from raftstorage.proto.transport.channels import MAX_MESSAGE_BYTES
 from raftstorage.proto.transport.http2 import ENHANCE_YOUR_CALM, STREAM_RESET, Headers, Http2Connection, Stream
 from raftstorage.proto.transport.sockets import unix_socket
 from raftstorage.proto.transport.tls import GUEST_NAME, VALIDITY_ERRORS_BY_CODE
-from raftstorage.proto.util.overrides import override
+from typing_extensions import override
 
 log = logging.getLogger(__name__)
 

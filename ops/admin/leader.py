@@ -19,7 +19,7 @@ from raftstorage.ops.output.errors import CommandError
 from raftstorage.proto import admin_pb2 as pb
 from raftstorage.proto.transport.admin_channels import WRONG_NODE
 from raftstorage.proto.transport.errors import NotSent, rpc_error
-from raftstorage.proto.util.overrides import override
+from typing_extensions import override
 
 #: The first pause between two searches for the leader.
 POLL_SECONDS = 0.2

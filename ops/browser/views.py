@@ -40,7 +40,6 @@ from raftstorage.ops.browser.values import (
     to_python,
 )
 from raftstorage.ops.inspection.log import decode_extension
-from raftstorage.ops.inspection.log import decode_text as decoded
 from raftstorage.ops.inspection.pickle_reader import Reference
 from raftstorage.proto.tids import MAX_TID, Z64, parse_oid, parse_tid, previous_tid
 
@@ -417,8 +416,8 @@ def _transaction_context(transaction: Any) -> dict[str, Any]:
     return {
         "tid": transaction.tid.hex(),
         "moment": format_timestamp(transaction.tid),
-        "user": decoded(transaction.user),
-        "description": decoded(transaction.description),
+        "user": transaction.user.decode(errors="replace"),
+        "description": transaction.description.decode(errors="replace"),
     }
 
 

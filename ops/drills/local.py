@@ -15,7 +15,7 @@ from raftstorage.ops.drills.proxy import Network
 from raftstorage.ops.drills.target import RECOVERY_TIMEOUT_SECONDS, Fault
 from raftstorage.ops.local import LocalCluster
 from raftstorage.ops.output.errors import CommandError
-from raftstorage.proto.util.overrides import override
+from typing_extensions import override
 
 #: The nodes of a local cluster are assigned to these zones round-robin.
 ZONES = ("a", "b", "c")

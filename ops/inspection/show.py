@@ -7,7 +7,7 @@ from typing import Any
 
 from raftstorage.client import ClientStorage
 from raftstorage.client.storage.history.snapshot_reader import SnapshotReader
-from raftstorage.ops.inspection.log import decode_extension, decode_text, one_line, printable, revisions_of
+from raftstorage.ops.inspection.log import decode_extension, one_line, printable, revisions_of
 from raftstorage.ops.inspection.pickle_reader import summarize
 from raftstorage.ops.output.errors import CommandError
 from raftstorage.proto.tids import AFTER_ALL_TIDS, format_tid_time, next_tid, parse_oid, parse_tid
@@ -63,8 +63,8 @@ def _describe_object(storage: ClientStorage, oid: bytes, at: bytes | None, revis
         {
             "tid": each.tid.hex(),
             "time": format_tid_time(each.tid),
-            "user": decode_text(each.user),
-            "description": decode_text(each.description),
+            "user": each.user.decode(errors="replace"),
+            "description": each.description.decode(errors="replace"),
             "size": each.size,
         }
         for each in history
@@ -106,8 +106,8 @@ def _describe_transaction(storage: ClientStorage, found: Any) -> dict[str, Any]:
         "tid": found.tid.hex(),
         "time": format_tid_time(found.tid),
         "status": found.status if isinstance(found.status, str) else found.status.decode("latin-1"),
-        "user": decode_text(found.user),
-        "description": decode_text(found.description),
+        "user": found.user.decode(errors="replace"),
+        "description": found.description.decode(errors="replace"),
         "extension": decode_extension(found.extension_bytes) if found.extension_bytes else None,
         "records": records,
     }

@@ -4,12 +4,13 @@ from __future__ import annotations
 
 import re
 from io import StringIO
+from json import detect_encoding
 from pathlib import Path
 from typing import Any
 from urllib.request import url2pathname
 
 from raftstorage.ops.output.errors import CommandError
-from raftstorage.proto.util.encoding import EncodingError, decode_text, detect_encoding
+from raftstorage.proto.util.encoding import EncodingError, decode_text
 from ZConfig.loader import ConfigLoader
 
 _GZIP_MAGIC = b"\x1f\x8b"
@@ -42,6 +43,6 @@ def _decode(data: bytes, path: Path) -> str:
     except EncodingError as error:
         if data.startswith(_GZIP_MAGIC):
             raise CommandError(f"{path} is compressed: decompress it with gunzip first", 2) from None
-        if detect_encoding(data) != "utf-8" or _BINARY_BYTES.search(data):
+        if not detect_encoding(data).startswith("utf-8") or _BINARY_BYTES.search(data):
             raise CommandError(f"{path} is neither a Data.fs nor a configuration file", 2) from None
-        raise CommandError(f"{path}, {error}", 2) from None
+        raise CommandError(f"{path}: {error}", 2) from None

@@ -196,7 +196,7 @@ def _read_text(path: Path) -> str:
     except OSError as error:
         raise SettingsError(f"cannot read the configuration file {path}: {error.strerror}") from None
     except EncodingError as error:
-        raise SettingsError(f"{path}, {error}") from None
+        raise SettingsError(f"{path}: {error}") from None
 
 
 def _locate_key(path: Path, text: str, key: str) -> str:

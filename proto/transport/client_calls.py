@@ -28,7 +28,7 @@ from raftstorage.proto.transport.dialing import (
 from raftstorage.proto.transport.errors import ConnectFailed, NotSent, rpc_error
 from raftstorage.proto.transport.http2 import STREAM_ENDED, STREAM_RESET, Http2Connection
 from raftstorage.proto.transport.sockets import close_after_fork
-from raftstorage.proto.util.overrides import override
+from typing_extensions import override
 
 #: A factory for the SSL context, and the host name that the node's certificate must have. The factory is called
 #: for each connection, so that renewed certificates are used.

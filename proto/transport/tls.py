@@ -24,11 +24,12 @@ from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
+from json import detect_encoding
 from pathlib import Path
 from typing import Generic, NamedTuple, TypeVar
 
 import grpc
-from raftstorage.proto.util.encoding import EncodingError, decode_text, detect_encoding
+from raftstorage.proto.util.encoding import EncodingError, decode_text
 from raftstorage.proto.util.extras import missing_extra_message
 from raftstorage.proto.util.presence import exists, is_directory
 

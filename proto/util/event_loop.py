@@ -9,13 +9,14 @@ from __future__ import annotations
 import asyncio
 import contextvars
 import selectors
+import sys
 import threading
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from typing import TypeVar, TypeVarTuple, Unpack
 
-from raftstorage.proto.util.threads import get_unpatched, is_gevent_patched, native_lock
+from raftstorage.proto.util.threads import is_gevent_patched, native_lock
 
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
@@ -173,18 +174,17 @@ def _noop() -> None:
 
 
 def new_event_loop(allow_inline: bool = False) -> asyncio.AbstractEventLoop:
-    """Create an event loop, using uvloop if it is installed.
+    """Create an event loop. It is uvloop's, except on Windows, which uvloop does not support.
 
     uvloop saves about 25% of a client's CPU time per load, and 10% of a node's per commit. With `allow_inline`,
     return an `InlineEventLoop` instead, unless gevent has patched threading.
     """
     if allow_inline and not is_gevent_patched():
         return InlineEventLoop()
-    try:
-        import uvloop
-    except ImportError:
-        selector = get_unpatched("selectors", "DefaultSelector")
-        return asyncio.new_event_loop() if selector is None else asyncio.SelectorEventLoop(selector())
+    if sys.platform == "win32":
+        return asyncio.new_event_loop()
+    import uvloop
+
     return uvloop.new_event_loop()
 
 

@@ -39,4 +39,4 @@ def test_each_override_of_a_private_method_is_marked():
     overrides = list(list_private_overrides())
     assert "_PrivateNode._open_durable_state" in [each.__qualname__ for each in overrides]
     unmarked = [each.__qualname__ for each in overrides if not hasattr(each, "__override__")]
-    assert unmarked == [], "add @override from raftstorage.proto.util.overrides"
+    assert unmarked == [], "add @override from typing_extensions"

@@ -27,7 +27,7 @@ def test_no_pin_is_a_pre_release() -> None:
 
 def test_every_dependency_of_the_client_is_pinned_to_a_version_that_it_accepts() -> None:
     pins, project = read_pins(), tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-    for requirement in map(Requirement, project["dependencies"] + project["optional-dependencies"]["uvloop"]):
+    for requirement in map(Requirement, project["dependencies"]):
         assert pins[canonicalize_name(requirement.name)] in requirement.specifier, requirement
 
 

@@ -24,7 +24,7 @@ from raftstorage.client.routing.balancer import Replica
 from raftstorage.client.routing.retry import Flow, Step
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.transport.relay import Route
-from raftstorage.proto.util.overrides import override
+from typing_extensions import override
 
 Receive = Callable[[pb.Event], None]
 Serials = Mapping[bytes, bytes]

@@ -36,9 +36,10 @@ def parse_log_entry(entry: Mapping[str, Any]) -> Committed:
     """Convert an entry of a storage's `history` or `undoLog` to a `Committed`."""
     tid = entry.get("tid") or decodebytes(entry["id"])
     when = datetime.fromtimestamp(entry["time"], UTC)
-    return Committed(
-        tid, when, decode_text(entry["user_name"]), decode_text(entry["description"]), entry.get("size")
-    )
+    # A transaction's extension can replace these entries with text.
+    texts = entry["user_name"], entry["description"]
+    user, description = (text.decode(errors="replace") if isinstance(text, bytes) else text for text in texts)
+    return Committed(tid, when, user, description, entry.get("size"))
 
 
 def require_past(when: datetime, get_latest_tid: Callable[[], bytes], tolerance_seconds: float = 0.0) -> bytes:
@@ -62,7 +63,3 @@ def require_past(when: datetime, get_latest_tid: Callable[[], bytes], tolerance_
 def undo_id(tid: bytes) -> bytes:
     """Return the id that a storage's `undo` method expects for transaction `tid`."""
     return encodebytes(tid).rstrip()
-
-
-def decode_text(value: str | bytes) -> str:
-    return value.decode(errors="replace") if isinstance(value, bytes) else value

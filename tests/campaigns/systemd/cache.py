@@ -14,7 +14,7 @@ from tests.campaigns.systemd.manual import ROOT
 
 SUITE, PYTHON_VERSION = "bookworm", "3.11"
 PACKAGES = "systemd,systemd-sysv,dbus,openssh-server,python3-venv"
-EXTRAS = ("backup", "node", "tls", "uvloop", "zodb")
+EXTRAS = ("backup", "node", "tls")
 NODE_VERSIONS = "ops/image/requirements.txt"
 PLONE_VERSIONS = "helm/examples/plone/constraints.txt"
 

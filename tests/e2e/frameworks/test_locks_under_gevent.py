@@ -21,8 +21,6 @@ import os, sys, traceback, gevent.thread, ZODB, ZODB.blob
 from pathlib import Path
 from raftstorage.proto.util import threads
 
-if "asyncio" in sys.argv:
-    sys.modules["uvloop"] = None
 WATCHED = ("raftstorage.", "concurrent.futures.", "importlib._bootstrap")
 
 def find_caller(frame):
@@ -107,16 +105,15 @@ join() if "greenlet" in sys.argv else threads.start_thread(join, "caller").join(
 USES = {"cluster": (STORAGE, "100 3\n"), "directory": (STORAGE, "100 3\n"), "catalog": (CATALOG, "4 1\n")}
 
 
-@pytest.mark.parametrize("loop", ["uvloop", "asyncio"])
 @pytest.mark.parametrize("use", USES)
 def test_no_native_thread_takes_a_gevent_lock(
-    start_cluster: Callable[..., LocalCluster], disk_directory: Path, use: str, loop: str
+    start_cluster: Callable[..., LocalCluster], disk_directory: Path, use: str
 ) -> None:
     db_address = f"embedded:{disk_directory}/data"
     if use != "directory":  # a host name is resolved in a further thread
         db_address = start_cluster(nodes=1).addresses.replace("127.0.0.1", "localhost")
     script, expected = USES[use]
-    command = [sys.executable, "-c", WATCH + script, db_address, str(disk_directory / "blobs"), loop]
+    command = [sys.executable, "-c", WATCH + script, db_address, str(disk_directory / "blobs")]
     done = subprocess.run(command, capture_output=True, text=True, timeout=100)
     assert (done.returncode, done.stdout) == (0, expected), done.stderr
 

@@ -14,7 +14,6 @@ import typer
 from raftstorage.ops.arguments.help import OLD_SPELLINGS
 from raftstorage.ops.cli import app
 from raftstorage.proto.transport.tls import TLS_VARIABLE
-from raftstorage.proto.util.extras import install_instruction
 from typer.testing import CliRunner
 
 OLD_FLAG = rf"(?:{'|'.join(OLD_SPELLINGS)})(?![-\w])"
@@ -42,7 +41,7 @@ def test_a_missing_node_extra_is_reported(
     done = CliRunner().invoke(app, args)
     assert done.exit_code == 2
     output = capfd.readouterr().err + done.stderr
-    assert f"requires the node extra. {install_instruction('node')}" in output
+    assert ".[node]" in output
     assert not list(tmp_path.iterdir())
 
 

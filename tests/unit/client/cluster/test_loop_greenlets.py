@@ -16,8 +16,6 @@ GEVENT = """
 from gevent import monkey
 monkey.patch_all()
 import sys, gevent, transaction, ZODB
-if "plain" in sys.argv:
-    sys.modules["uvloop"] = None
 from persistent.mapping import PersistentMapping
 from raftstorage.client import ClientStorage
 
@@ -183,12 +181,9 @@ except ThreadsReplaced as error:
 """
 
 
-@pytest.mark.parametrize("loop", ["uvloop", "plain"])
-def test_gevent_greenlets_do_not_block_each_other_while_waiting_for_the_cluster(
-    mock_cluster: FakeCluster, loop: str
-) -> None:
+def test_gevent_greenlets_do_not_block_each_other_while_waiting_for_the_cluster(mock_cluster: FakeCluster) -> None:
     done = subprocess.run(
-        [sys.executable, "-c", GEVENT, mock_cluster.addresses, loop], capture_output=True, text=True, timeout=100
+        [sys.executable, "-c", GEVENT, mock_cluster.addresses], capture_output=True, text=True, timeout=100
     )
     assert (done.returncode, done.stdout) == (0, 2 * "[5, 5, 5] True\n"), done.stderr
 

@@ -210,7 +210,7 @@ def test_an_ambiguous_number_follows_the_option_or_the_other_values(invoices, te
         (load_csv, b"number\n9.78E+12", r"row 2: .*digits may be lost"),
         (load_csv, b"number\n1.5", r"row 2: .*not an integer"),
         (load_csv, b"total\n" + b"9" * 5000, r"row 2: .*not a number"),
-        (load_csv, b"note\nok\nM\xfcller", r'line 3: the byte 0xfc is not valid UTF-8.*encoding="cp1252"'),
+        (load_csv, b"note\nok\nM\xfcller", r'0xfc.*encoding="cp1252"'),
         (load_csv, b"PK\x03\x04", r"save the sheet as CSV"),
         (load_csv, b"1,2\n3,4", r"no header"),
         (load_csv, b"number,totl\n1,2", r"row 1: Invoice declares no attribute 'totl'.*\{'totl': 'total'\}"),

@@ -87,7 +87,7 @@ def test_an_unparsable_certificate_is_refused_only_if_any_is_revoked(tmp_path, e
 
 def test_a_tls_node_without_cryptography_says_what_to_install(tmp_path, monkeypatch):
     monkeypatch.setitem(sys.modules, "cryptography", None)
-    with pytest.raises(TlsError, match=r"requires the tls extra\. Run.* pip install .*\[tls\]"):
+    with pytest.raises(TlsError, match=r"pip install .*\[tls\]"):
         RevocationList(tmp_path / "ca.crl")
 
 

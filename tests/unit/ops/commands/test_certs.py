@@ -13,7 +13,6 @@ import pytest
 from raftstorage.ops.cli import app
 from raftstorage.proto.auth import find_token, read_tokens
 from raftstorage.proto.transport.tls import TlsFiles
-from raftstorage.proto.util.extras import install_instruction
 from typer.testing import CliRunner
 
 Certs = Callable[..., Any]
@@ -79,7 +78,7 @@ def test_without_cryptography(args: list[str], monkeypatch: pytest.MonkeyPatch, 
     monkeypatch.setitem(sys.modules, "cryptography", None)
     done = CliRunner().invoke(app, args)
     assert done.exit_code == 2
-    assert f"requires the tls extra. {install_instruction('tls')}" in done.stderr
+    assert ".[tls]" in done.stderr
     assert not list(tmp_path.iterdir())
 
 

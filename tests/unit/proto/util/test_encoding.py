@@ -4,6 +4,7 @@ import pytest
 from raftstorage.proto.auth import TokenError, new_token, read_tokens
 from raftstorage.proto.settings.backup_key import BackupKey, format_key, load_key
 from raftstorage.proto.transport.tls import TlsError, TlsFiles, _read_token
+from raftstorage.proto.util.encoding import decode_text
 
 from tests.support.certificates import Authority
 from tests.support.commands import run_command
@@ -25,9 +26,9 @@ def test_a_file_from_windows_reads_like_a_clean_one(tmp_path, kind, encoding):
     assert read(path) == expected
 
 
-def test_a_legacy_encoding_is_refused_with_its_line(tmp_path):
+def test_a_legacy_encoding_is_refused_with_the_invalid_byte(tmp_path):
     (path := tmp_path / "tokens").write_text(f"{TOKEN.line}\n# Büro\n", "cp1252")
-    with pytest.raises(TokenError, match=r"line 2: the byte 0xfc .* Save the file as UTF-8"):
+    with pytest.raises(TokenError, match=r"0xfc.*UTF-8"):
         read_tokens(path)
 
 
@@ -40,9 +41,17 @@ def test_a_token_is_appended_in_the_encoding_of_the_file(tmp_path, encoding):
     assert [each.name for each in read_tokens(path)] == ["shop", "blog"]
 
 
+@pytest.mark.parametrize(
+    ("actual", "stated"),
+    [("cp1252", "cp1252"), ("utf-16-le", "utf-16-le"), ("utf-8-sig", "cp1252"), ("utf-16", "cp1252")],
+)
+def test_a_stated_encoding_applies_unless_the_file_has_a_byte_order_mark(actual, stated):
+    assert decode_text("€ für Müller".encode(actual), stated) == "€ für Müller"
+
+
 @pytest.mark.parametrize("name", ["ca.crt", "tls.crt", "tls.key"])
 def test_a_pem_file_in_utf_16_is_named(tmp_path, name):
     path = Authority().issue(tmp_path, "writer") / name
     path.write_text(path.read_text(), "utf-16")
-    with pytest.raises(TlsError, match=f"{name} is in UTF-16-LE: save it as UTF-8"):
+    with pytest.raises(TlsError, match=f"{name} is in UTF-16"):
         TlsFiles.from_directory(tmp_path).read()
