@@ -11,7 +11,7 @@ from raftstorage.node.datadir.disk_space import default_reserve
 from raftstorage.node.upkeep.facts import estimate_restore_bytes
 from raftstorage.node.upkeep.runner import RESERVE_FACTOR
 
-from tests.campaigns.systemd.manual import OPERATIONS, PLONE, PRODUCTION, ROOT, UNIT
+from tests.campaigns.systemd.manual import ADMIN_SCRIPT, OPERATIONS, PLONE, PRODUCTION, ROOT, UNIT
 from tests.support.manual import read_blocks, read_page
 from tests.support.sizing import GIB, compute_disk_bytes
 
@@ -34,7 +34,7 @@ def test_the_recommended_disk_admits_a_test_restore(local: int, offloaded: int, 
 
 def test_the_unit_and_the_admin_commands_keep_temporary_files_on_a_disk() -> None:
     assert "\nEnvironment=TMPDIR=/var/tmp\n" in (ROOT / UNIT).read_text()
-    definitions, _ = read_blocks(PRODUCTION, "Start the cluster")
+    definitions = (ROOT / ADMIN_SCRIPT).read_text()
     assert "export TMPDIR=${TMPDIR:-/var/tmp}" in definitions
     assert "-E TMPDIR=/var/tmp" in definitions.partition("as_node()")[2]
 

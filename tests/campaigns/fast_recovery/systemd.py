@@ -60,6 +60,7 @@ def recover(machines: LocalMachines, objects: int, node_options: str = "") -> Ti
     site.upload()
     committed = time.monotonic()
     require("warning" not in output, f"the promotion has warned: {output}")
+    machines.run("cp --remove-destination admin.sh secondary/")
     machines.save("admin.sh", "cd secondary && . ./admin.sh\n")
     with site.editing():
         machines.run_as_admin(add_nodes)

@@ -21,7 +21,7 @@ def configure_nodes(machines: Machines, settings: Path, new_backup: str) -> None
     machines.run(
         re.sub(".*(certs init|backup keygen).*", "", read_blocks(PRODUCTION, "Configure the cluster")[-1])
     )
-    machines.save("admin.sh", read_blocks(PRODUCTION, "Start the cluster")[0])
+    procedures.save_admin_files(machines)
     machines.run(manual.span(". ./admin.sh && check_machines 1 2 3", "one-host.md"))
 
 

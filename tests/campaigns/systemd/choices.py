@@ -76,14 +76,10 @@ with db.transaction() as writer:
         require([each["node_id"] for each in lab.read_status()["nodes"]] == list(NODES), "a node was replaced")
 
     def try_restore(self) -> None:
-        """Try to restore with single quotes, and onto the mount points. No node may stop."""
-        lab = self._lab
+        """Try to restore onto the mount points. No node may stop."""
         _, restore, *_ = read_blocks(OPERATIONS, "Restore the cluster")
         pids = [self._show(number, "MainPID") for number in NODES]
-        printed = (lab.directory / "node.toml").read_text()
-        for options, reason in ((printed.replace('"', "'"), 'name = "value"'), (printed, "it is a mount point")):
-            lab.save("node.toml", options)
-            self._require_refusal(restore, reason)
+        self._require_refusal(restore, "it is a mount point")
         require(
             [self._show(number, "MainPID") for number in NODES] == pids, "a refused restore has stopped a node"
         )

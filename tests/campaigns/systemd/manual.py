@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 ROOT = Path(__file__).parents[3]
+ADMIN_SCRIPT = "ops/systemd/admin.sh"
 UNIT = "ops/systemd/raftstorage@.service"
 PRODUCTION, OPERATIONS = "operations/production.md", "operations/systemd-operations.md"
 QUORUM_LOSS, DRILLS = "operations/quorum-loss.md", "operations/drills.md"

@@ -7,7 +7,7 @@ import re
 import time
 
 from tests.campaigns.systemd.machines import REPLICA, Machines, require
-from tests.campaigns.systemd.manual import MOVING, OPERATIONS, PLONE, PRODUCTION, QUORUM_LOSS
+from tests.campaigns.systemd.manual import ADMIN_SCRIPT, MOVING, OPERATIONS, PLONE, PRODUCTION, QUORUM_LOSS, ROOT
 from tests.campaigns.systemd.site import Site
 from tests.support.manual import read_blocks
 
@@ -42,11 +42,16 @@ def run_on_zeo_server(site: Site, commands: str) -> None:
     site.run(f"{install.splitlines()[-1]}\n{old}{commands}")
 
 
+def save_admin_files(machines: Machines) -> None:
+    machines.save("admin.sh", (ROOT / ADMIN_SCRIPT).read_text())
+    machines.save("admin.env", read_blocks(PRODUCTION, "Start the cluster")[0])
+
+
 def deploy(machines: Machines, *, with_upkeep: bool, further_options: str = "") -> None:
     """Configure and start the cluster on installed machines."""
     (options,) = read_blocks(PRODUCTION, "Configure the cluster", "toml")
     share, certificates = read_blocks(PRODUCTION, "Configure the cluster")
-    definitions, start = read_blocks(PRODUCTION, "Start the cluster")
+    _, start = read_blocks(PRODUCTION, "Start the cluster")
     options = options if with_upkeep else "".join(options.splitlines(keepends=True)[:-4])
     machines.save("node.toml", choose_backup(machines, options) + machines.timing_options + further_options)
     if machines.store_variables:
@@ -54,7 +59,7 @@ def deploy(machines: Machines, *, with_upkeep: bool, further_options: str = "") 
     else:
         machines.run(share)
     machines.run(certificates)
-    machines.save("admin.sh", definitions)
+    save_admin_files(machines)
     machines.run(start)
     has_backup = any(job["name"] == "backup" and job["last_success"] for job in machines.read_status()["jobs"])
     require(has_backup or not with_upkeep, "the cluster was healthy before its first backup")

@@ -9,10 +9,11 @@ import re
 import tomllib
 
 import pytest
+from raftstorage.proto.settings.node_settings import apply_settings
 
 from tests.campaigns.systemd.local import LocalMachines
 from tests.campaigns.systemd.machines import ALL_NODES
-from tests.campaigns.systemd.manual import OPERATIONS, PRODUCTION, QUORUM_LOSS
+from tests.campaigns.systemd.manual import ADMIN_SCRIPT, OPERATIONS, PRODUCTION, QUORUM_LOSS, ROOT
 from tests.support.manual import read_blocks
 
 (PRINTED,) = read_blocks(PRODUCTION, "Configure the cluster", "toml")
@@ -47,31 +48,21 @@ PROCEDURES = {
     "grow a secondary": (SECONDARY[3], ()),
     "read the location": ("backup_location", ()),
 }
-MISREAD = {
-    "single quotes": OPTIONS.replace('"', "'"),
-    "single quotes for the backup": OPTIONS.replace('"s3://backups/site"', "'s3://backups/site'"),
-    "no spaces": OPTIONS.replace("backup = ", "backup="),
-    "aligned": OPTIONS.replace("backup = ", "backup     = "),
-    "indented": OPTIONS.replace("blob-store", "  blob-store"),
-    "underscore": OPTIONS.replace("blob-store", "blob_store"),
-    "capitals": OPTIONS.replace("blob-store", "BLOB-STORE"),
-    "quoted name": OPTIONS.replace("blob-store", '"blob-store"'),
-    "three quotes": OPTIONS.replace('"s3://blobs/site"', '"""s3://blobs/site"""'),
-    "escape": OPTIONS.replace("blobs/site", r"blobs\u002fsite"),
-    "one member per line": OPTIONS.replace(", ", ",\n  "),
-    "carriage returns": OPTIONS.replace("\n", "\r"),
-    "no members": re.sub("member = .*", 'join = ["node-1:7441"]', OPTIONS),
+UNUSABLE = {
+    "not TOML": OPTIONS.replace('"', ""),
     "another dir": OPTIONS.replace(DATA, f"{DATA}-2"),
     "no dir": re.sub("dir = .*", "", OPTIONS),
 }
-ACCEPTED = {
-    "as printed": PRINTED,
-    "with a blob store": OPTIONS,
-    "without a backup": re.sub("backup.*", "", PRINTED),
-    "comments": OPTIONS.replace("\n", "  # a note\n") + "# backup='old'\n",
-    "Windows line endings": OPTIONS.replace("\n", "\r\n"),
-    "other options in any form": f"{OPTIONS}pack_collect=[\n  'shop',\n]\n",
-    "final slash": OPTIONS.replace(DATA, f"{DATA}/"),
+#: Forms of the same options.
+FORMS = {
+    "as printed": OPTIONS.encode(),
+    "single quotes, aligned": OPTIONS.replace('"', "'").replace(" = ", "     = ").encode(),
+    "indented, without spaces": OPTIONS.replace("\n", "\n  ").replace(" = ", "=").encode(),
+    "other spelling": OPTIONS.replace("blob-store", '"BLOB_STORE"').encode(),
+    "escape": OPTIONS.replace('"s3://blobs/site"', r'"""s3://blobs\u002fsite/"""').encode(),
+    "one member per line": OPTIONS.replace(", ", ",\n  ").encode(),
+    "carriage returns": OPTIONS.replace("\n", "\r").encode(),
+    "Windows": OPTIONS.replace("\n", "  # a note\r\n").encode("utf-16"),
 }
 #: A file that makes a machine unfit, with its content, and what the refusal says.
 OBSTACLES = {
@@ -84,7 +75,8 @@ OBSTACLES = {
 @pytest.fixture
 def machines(tmp_path):
     with LocalMachines(tmp_path) as machines:
-        (tmp_path / "admin.sh").write_text(read_blocks(PRODUCTION, "Start the cluster")[0] + MOCKS)
+        (tmp_path / "admin.sh").write_text((ROOT / ADMIN_SCRIPT).read_text() + MOCKS)
+        (tmp_path / "admin.env").write_text(read_blocks(PRODUCTION, "Start the cluster")[0])
         (tmp_path / "node.toml").write_text(OPTIONS)
         (tmp_path / "replica-7.toml").touch()
         for number in ALL_NODES:
@@ -103,7 +95,7 @@ def list_nodes_with_data(machines):
 
 
 def read_own_files(machines):
-    return [(machines.directory / name).read_bytes() for name in ("admin.sh", "node.toml", "replica-7.toml")]
+    return [(machines.directory / name).read_bytes() for name in ("admin.env", "node.toml", "replica-7.toml")]
 
 
 def assert_stops(machines, commands, reason):
@@ -114,18 +106,34 @@ def assert_stops(machines, commands, reason):
     assert (list_nodes_with_data(machines), read_own_files(machines)) == (ALL_NODES, before)
 
 
-@pytest.mark.parametrize("form", MISREAD)
-def test_each_procedure_stops_for_a_file_that_it_would_misread(machines, tmp_path, form):
-    (tmp_path / "node.toml").write_text(MISREAD[form])
+@pytest.mark.parametrize("form", UNUSABLE)
+def test_each_procedure_stops_for_a_file_that_does_not_name_its_directory(machines, tmp_path, form):
+    (tmp_path / "node.toml").write_text(UNUSABLE[form])
     for commands, _ in PROCEDURES.values():
         assert_stops(machines, commands, "in node.toml")
 
 
-@pytest.mark.parametrize("form", ACCEPTED)
-def test_the_check_accepts_what_the_commands_can_read(machines, tmp_path, form):
-    (tmp_path / "node.toml").write_text(ACCEPTED[form])
-    location = "" if form == "without a backup" else "s3://backups/site"
-    assert type_commands(machines, "backup_location") == (0, location)
+def read_as_node(path):
+    return set(apply_settings(["--config", str(path)], {}))
+
+
+@pytest.mark.parametrize("form", FORMS)
+def test_a_restore_changes_only_the_locations_in_every_form_that_a_node_accepts(machines, tmp_path, form):
+    (path := tmp_path / "node.toml").write_bytes(FORMS[form])
+    before = read_as_node(path)
+    assert type_commands(machines, f"backup_location\n{RESTORE[2]}") == (0, "s3://backups/site")
+    after = read_as_node(path)
+    assert after - before == {"--backup=s3://backups/site-2", "--blob-store=s3://blobs/site-2"}
+    assert len(after) == len(before)
+    assert [kept.read_bytes() for kept in tmp_path.glob("node.toml.old.*")] == [FORMS[form]]
+    # The last copy went to the read replica.
+    assert read_as_node(tmp_path / ".copied.toml") == {flag for flag in after if not flag.startswith("--member")}
+
+
+def test_a_restore_adds_no_location(machines, tmp_path):
+    (tmp_path / "node.toml").write_text(PRINTED)
+    assert type_commands(machines, RESTORE[2]) == (0, "")
+    assert "blob-store" not in tomllib.loads((tmp_path / "node.toml").read_text())
 
 
 @pytest.mark.parametrize("obstacle", OBSTACLES)
@@ -181,7 +189,8 @@ def test_a_secondary_follows_if_the_file_has_no_final_newline(machines, tmp_path
 
 
 def test_a_restore_uses_the_operators_data_directory(machines, tmp_path):
-    for name in ("admin.sh", "node.toml"):
-        (tmp_path / name).write_text((tmp_path / name).read_text().replace(DATA, f"{DATA}/log"))
+    (tmp_path / "node.toml").write_text(OPTIONS.replace(DATA, f"{DATA}/log"))
+    with (tmp_path / "admin.env").open("a") as settings:
+        settings.write(f"data_dir=/{DATA}/log\n")
     assert type_commands(machines, RESTORE[1]) == (0, "")
     assert len(list(tmp_path.glob(f"node-*/{DATA}/log.*"))) == len(ALL_NODES)

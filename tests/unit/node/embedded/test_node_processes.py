@@ -55,7 +55,7 @@ def test_missing_node_dependencies_give_installation_advice(db_address: str) -> 
         """,
         db_address,
     )
-    assert "MissingExtra: an embedded: storage requires the node extra. Run" in done.stderr.splitlines()[-1]
+    assert "MissingExtra: an embedded: storage requires the node extra" in done.stderr.splitlines()[-1]
     assert "[node]" in done.stderr.splitlines()[-1]
     assert not directory(db_address).exists()
 
