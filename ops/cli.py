@@ -116,13 +116,10 @@ def main(
     Run `raftstorage COMMAND --help` for a command's options and examples. In the optional embedded mode, give
     embedded:DIR instead of a cluster's addresses.
     """
-    from raftstorage.ops.supervision import is_supervised, prepare_temporary_directory
     from raftstorage.proto.transport.grpcio_channels import use_grpcio
 
     if context.invoked_subcommand not in _APPLICATION_COMMANDS:
         context.with_resource(use_grpcio())
-    if is_supervised():
-        prepare_temporary_directory()
     raise_open_files_limit()  # each store keeps a connection for every request in its window
     limit_arenas()
 

@@ -1,9 +1,8 @@
-"""What a command does when a node runs it as an upkeep job: it reports, trusts the node's time, and cleans up."""
+"""What a command does when a node runs it as an upkeep job: it reports, and trusts the node's time."""
 
 from __future__ import annotations
 
 import os
-import sys
 import threading
 import time
 
@@ -16,7 +15,6 @@ from raftstorage.proto.settings.upkeep import (
     REPORT_VARIABLE,
     TRUSTED_TIME_VARIABLE,
 )
-from raftstorage.proto.util.temporary_directory import describe_fallback, remove_abandoned_files
 from raftstorage.proto.util.text import sanitize_text
 
 #: Minimum time between two progress reports.
@@ -83,16 +81,6 @@ class _Reporter:
                 os.write(int(self._descriptor), f"{kind} {text}\n".encode())
             except BrokenPipeError:  # the node has died, and only Linux kills its jobs automatically
                 os._exit(1)
-
-
-def prepare_temporary_directory() -> None:
-    """Delete the files of killed jobs, and report an unusable TMPDIR. The node copies the report to its log.
-
-    The job does this at its start, because a hung mount must not stop the node.
-    """
-    remove_abandoned_files()
-    if fallback := describe_fallback():
-        sys.stderr.write(f"{fallback}. Make TMPDIR writable, and restart the node\n")
 
 
 def limit_time(now: float) -> float:

@@ -7,6 +7,8 @@ from contextlib import AbstractContextManager
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 
+from raftstorage.proto.util.temporary_directory import UnnamedFile
+
 #: The environment variable with the path of the key file for encrypted backups.
 BACKUP_KEY_VARIABLE = "RAFTSTORAGE_BACKUP_KEY_FILE"
 
@@ -66,6 +68,10 @@ class File(NamedTuple):
     time: float  # modification time, in seconds since 1970
 
 
+#: A directory renames its temporary file into place. A bucket uploads its file, which therefore needs no name.
+TemporaryFile = Path | UnnamedFile
+
+
 class Writer(Protocol):
     def write(self, data: bytes, /) -> object: ...
 
@@ -88,13 +94,13 @@ class Store(Protocol):
     def create(self, name: str, data: bytes) -> None:
         """Create a file atomically. Raises Exists if the name is taken, even by a concurrent writer."""
 
-    def create_temporary_file(self) -> Path:
+    def create_temporary_file(self) -> TemporaryFile:
         """Create an empty local file to fill with `open_temporary_file` and pass to `move_in`."""
 
-    def open_temporary_file(self, path: Path) -> AbstractContextManager[Writer]:
+    def open_temporary_file(self, temporary: TemporaryFile) -> AbstractContextManager[Writer]:
         """Open a temporary file to replace its contents. Raises OSError."""
 
-    def move_in(self, path: Path, name: str) -> None:
+    def move_in(self, temporary: TemporaryFile, name: str) -> None:
         """Move a temporary file into the store. An existing file with that name must have the same content."""
 
     def flush(self) -> None:

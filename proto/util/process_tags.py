@@ -26,11 +26,6 @@ def has_exited(tag: str) -> bool:
     return _is_visible(tag) and not _has_process(tag)
 
 
-def is_running(tag: str) -> bool:
-    """Return whether a process with this tag exists. False if that is unknown, as for another machine."""
-    return _is_visible(tag) and _has_process(tag)
-
-
 def _is_visible(tag: str) -> bool:
     scope = tag.partition("-")[0]
     return make_process_tag().startswith(f"{scope}-")

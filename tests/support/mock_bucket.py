@@ -183,3 +183,11 @@ def serve_bucket(bucket: Bucket) -> Iterator[dict[str, str]]:
             loop.call_soon_threadsafe(loop.stop)
             thread.join()
             server.close()
+
+
+def fill_temporary_file(store, data: bytes):
+    """Return a new temporary file of `store` that holds `data`."""
+    temporary = store.create_temporary_file()
+    with store.open_temporary_file(temporary) as file:
+        file.write(data)
+    return temporary

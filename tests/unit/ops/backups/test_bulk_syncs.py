@@ -70,16 +70,3 @@ def test_a_file_in_a_directory_is_synced_as_it_grows(tmp_path, synced_mib):
         for _ in range(7):
             file.write(bytes(MIB + 1))
     assert synced_mib == [2, 4, 6, 7]
-
-
-@pytest.mark.parametrize("earlier", [b"", b"a longer, failed download"])
-def test_a_buckets_temporary_file_is_truncated_only_if_it_has_data(bucket, earlier):
-    """ext4 writes a truncated file to disk when it is closed."""
-    store = open_store(bucket)
-    (path := store.create_temporary_file()).write_bytes(earlier)
-    os.utime(path, (0, 0))
-    with store.open_temporary_file(path) as file:
-        assert bool(path.stat().st_mtime) == bool(earlier)
-        file.write(b"new")
-    assert path.read_bytes() == b"new"
-    path.unlink()

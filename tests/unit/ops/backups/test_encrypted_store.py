@@ -127,7 +127,8 @@ def test_a_blob_can_be_uploaded_again_while_it_is_read(bucket, key_file, monkeyp
     def upload():
         with store.open_temporary_file(path := store.create_temporary_file()) as file:
             file.write(data)
-        assert data[:20] not in path.read_bytes()
+        with path.open("rb") as file:
+            assert data[:20] not in file.read()
         with monkeypatch.context() as patch:
             patch.setattr(bucket_module, "PART_BYTES", 8 << 20)
             store.move_in(path, "blobs/1")

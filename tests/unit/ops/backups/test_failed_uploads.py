@@ -21,7 +21,7 @@ from raftstorage.ops.cli import app
 from raftstorage.proto.stores import retries
 from typer.testing import CliRunner
 
-from tests.support.mock_bucket import Bucket, serve_bucket
+from tests.support.mock_bucket import Bucket, fill_temporary_file, serve_bucket
 from tests.unit.node.databases import write
 from tests.unit.ops.backups.comparison import check, digest
 from tests.unit.ops.backups.traffic import LOCATION, Site
@@ -153,11 +153,7 @@ def test_uploads_use_up_their_retries_only_once_until_the_next_manifest(monkeypa
 
     def upload():
         if kind == "blob":
-            (path := store.create_temporary_file()).write_bytes(b"large")
-            try:
-                store.move_in(path, kind)
-            finally:
-                path.unlink()
+            store.move_in(fill_temporary_file(store, b"large"), kind)
         elif kind == "segment":
             with store.open_writer(kind) as writer:
                 writer.write(b"large")

@@ -16,6 +16,7 @@ from raftstorage.proto.stores.interface import Exists, StoreError, Unavailable
 from raftstorage.proto.stores.locations import open_blob_store
 
 from tests.support.in_process import start_nodes
+from tests.support.mock_bucket import fill_temporary_file
 from tests.unit.ops.backups.object_store import Fault
 
 pytestmark = pytest.mark.integration
@@ -48,8 +49,7 @@ def write(store, name, data):
 
 
 def move_in(store, name):
-    (path := store.create_temporary_file()).write_bytes(b"new")
-    store.move_in(path, name)
+    store.move_in(fill_temporary_file(store, b"new"), name)
 
 
 @pytest.fixture

@@ -10,6 +10,8 @@ from raftstorage.proto.stores import bucket
 from raftstorage.proto.stores.bucket import BucketStore
 from raftstorage.proto.stores.interface import Archived, Exists, Missing, Refused, StoreError, Unavailable
 
+from tests.support.mock_bucket import fill_temporary_file
+
 
 @pytest.fixture
 def store(monkeypatch, nobody):
@@ -117,14 +119,13 @@ def test_the_first_creation_probes_for_conditional_put(store, errors, kind, reas
     "error", [respond(403), FileNotFoundError("NoSuchUpload")], ids=["locked", "lost response"]
 )
 @pytest.mark.parametrize("stored", [None, b"da", b"data"])
-def test_a_failed_upload_counts_only_if_the_store_has_the_whole_file(store, tmp_path, error, stored):
+def test_a_failed_upload_counts_only_if_the_store_has_the_whole_file(store, error, stored):
     if stored:
         store.create("name", stored)
-    (path := tmp_path / "upload").write_bytes(b"data")
+    temporary = fill_temporary_file(store, b"data")
     store._obstore.put.side_effect = error
     with nullcontext() if stored == b"data" else pytest.raises((Refused, Missing)):
-        store.move_in(path, "name")
-    assert path.exists() == (stored != b"data")
+        store.move_in(temporary, "name")
 
 
 @pytest.mark.parametrize("size", range(6))
