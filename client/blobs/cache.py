@@ -28,6 +28,7 @@ from raftstorage.client.errors import BlobDirectoryFull, ClientDisconnected, Wro
 from raftstorage.client.zodb import blob as files
 from raftstorage.proto.util.files import sync
 from raftstorage.proto.util.presence import exists
+from raftstorage.proto.util.privacy import hide_if_empty
 
 log = logging.getLogger(__name__)
 
@@ -93,6 +94,7 @@ class BlobDirectory:
     ) -> None:
         base = Path(path).absolute()
         make_directory(base)
+        hide_if_empty(base)
         self._fetch = fetch
         self._fetch_checksum = fetch_checksum
         self._shared = shared

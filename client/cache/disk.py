@@ -192,7 +192,7 @@ class CacheFile:
 
     def _connect(self) -> sqlite3.Connection:
         make_directory(self._path.parent)  # a cleaner may have removed the directory
-        descriptor, is_new = open_or_create(self._path, os.O_RDONLY, 0o644)
+        descriptor, is_new = open_or_create(self._path, os.O_RDONLY, 0o640)
         if is_new:
             inherit_owner(self._path, descriptor)
         os.close(descriptor)

@@ -14,6 +14,7 @@ from raftstorage.ops.output.errors import CommandError
 from raftstorage.ops.transfer.passwords import mask_location
 from raftstorage.proto.util.files import make_directory_durably, open_durably, sync_directory, sync_name
 from raftstorage.proto.util.presence import exists
+from raftstorage.proto.util.privacy import hide_if_empty
 from ZODB.blob import BLOB_SUFFIX, LAYOUT_MARKER, FilesystemHelper
 from ZODB.POSException import POSKeyError
 
@@ -149,6 +150,7 @@ def prepare_blob_directory(blob_dir: Path) -> None:
     """Create the directory and its layout marker durably. FileStorage needs the marker, but does not sync it."""
     layout = require_datafs_layout(blob_dir)
     make_directory_durably(blob_dir)
+    hide_if_empty(blob_dir)
     marker = blob_dir / LAYOUT_MARKER
     if not exists(marker) or marker.stat().st_size == 0:
         with open_durably(marker) as file:

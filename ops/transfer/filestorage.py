@@ -28,6 +28,7 @@ from raftstorage.ops.transfer.blob_directory import (
 from raftstorage.ops.transfer.datafs_reader import Corruption, DataFile, NotADataFile
 from raftstorage.proto.util.files import open_durably, sync_name
 from raftstorage.proto.util.presence import exists, is_directory, is_file
+from raftstorage.proto.util.privacy import PRIVATE_FILE_MODE
 from zc.lockfile import LockError, LockFile
 from ZODB.FileStorage import FileStorage, packed_version
 from ZODB.FileStorage.format import TRANS_HDR_LEN, CorruptedError
@@ -138,10 +139,21 @@ def prepare_target(path: Path, blob_dir: Path | None, *, create: bool, is_own_bl
                 if is_own_blob_dir:
                     prepare_blob_directory(blob_dir)
                     _record_blob_directory(path, blob_dir)
-            with path.open("xb") as file:
-                file.write(packed_version)
+            create_datafs(path)
     except LockError as error:
         raise lock_error(path, error) from None
+
+
+def create_datafs(path: Path) -> None:
+    """Create an empty Data.fs that other accounts cannot read. Raises FileExistsError if `path` exists."""
+    path.touch(PRIVATE_FILE_MODE, exist_ok=False)
+    path.write_bytes(packed_version)
+    hide_transaction_buffer(path)
+
+
+def hide_transaction_buffer(path: Path) -> None:
+    """Create the file through which FileStorage copies each transaction, which it would leave open to all."""
+    Path(f"{path}.tmp").touch(PRIVATE_FILE_MODE)
 
 
 def _erase(path: Path, blob_dir: Path | None, *, with_blobs: bool) -> None:
