@@ -28,12 +28,21 @@ REPAIR_NOTICE_SECONDS = 7 * 86400
 
 def list_notices(statuses: Sequence[NodeStatus]) -> list[str]:
     return [
+        *_describe_plaintext(statuses),
         *_describe_low_disks(statuses),
         *_describe_two_voters(statuses),
         *_describe_repairs(statuses),
         *_describe_blocking_commits(statuses),
         *list_upkeep_notices(statuses),
     ]
+
+
+def _describe_plaintext(statuses: Sequence[NodeStatus]) -> Iterator[str]:
+    if node_ids := [str(reply.node_id) for reply in list_replies(statuses) if reply.HasField("plaintext")]:
+        yield (
+            f"anyone can still connect without TLS, and has full access (node {', '.join(node_ids)}). When all "
+            "clients use TLS, remove --insecure, or set insecure=false in the chart"
+        )
 
 
 def _describe_blocking_commits(statuses: Sequence[NodeStatus]) -> Iterator[str]:

@@ -114,6 +114,7 @@ class GrpcSnapshotSource:
             access = SECURITY.get().access
             async with open_channel(self._address, access, max_message_bytes=MAX_MESSAGE_BYTES) as channel:
                 call = channel.stream_stream(SNAPSHOT_METHOD, None, pb.SnapshotChunk.FromString)()
+                SECURITY.get().trust.watch(call.connection)
                 try:
                     await call.write(request_with_hello)
                     call.done_writing()

@@ -215,6 +215,7 @@ class Server:
         plain: Accept plaintext connections.
         max_connections: Maximum number of concurrent connections.
         message_limit: Returns the maximum size of a request message, given the name of its method.
+        on_connection: Called with each new connection, after its handshake.
     """
 
     def __init__(
@@ -225,7 +226,9 @@ class Server:
         plain: bool = True,
         max_connections: int = 1000,
         message_limit: Callable[[str], int] = lambda method: MAX_MESSAGE_BYTES,
+        on_connection: Callable[[Connection], None] = lambda connection: None,
     ) -> None:
+        self._on_connection = on_connection
         self._guard = guard
         self._tls = tls
         self._plain = plain
@@ -436,6 +439,7 @@ class Server:
 
     def add_connection(self, connection: Connection) -> None:
         self._connections[connection] = None
+        self._on_connection(connection)
 
     def remove_connection(self, connection: Connection) -> None:
         self._connections.pop(connection, None)
@@ -542,8 +546,8 @@ class _ServerConnection(Connection):
         self._next_progress_check = 0.0
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._server.add_connection(self)
         super().connection_made(transport)
+        self._server.add_connection(self)
         # TLS 1.2 also resumes sessions without tickets, and OpenSSL then skips the check of the certificate.
         shown = transport.get_extra_info("peercert")
         is_resumed = shown and transport.get_extra_info("ssl_object").session_reused

@@ -22,6 +22,7 @@ from raftstorage.node.rpc.accounts import create_account_guard
 from raftstorage.node.rpc.auth import Authorizer, TokenFile
 from raftstorage.node.rpc.limits import message_limit
 from raftstorage.node.rpc.server import Server, allow_all
+from raftstorage.node.rpc.trust import TrustMonitor
 from raftstorage.node.rpc.x509 import (
     ClientCertificate,
     RevocationList,
@@ -29,6 +30,7 @@ from raftstorage.node.rpc.x509 import (
     lacks_peer_role,
 )
 from raftstorage.proto.addresses import partition_address
+from raftstorage.proto.admin_pb2 import PlaintextCallers
 from raftstorage.proto.transport.tls import (
     GUEST_CERTIFICATE,
     Access,
@@ -95,6 +97,8 @@ class Security:
         self._plain = plain
         self._context = None if self.access is None else _server_context(self.access)
         self._in_use = None if self._context is None else self._context()
+        #: Every long-lived connection to or from this node must be given to `trust.watch`.
+        self.trust = TrustMonitor(self._current_context)
         self._tokens = TokenFile(tokens)
         self._probes = probes
         self._revoked = None if files is None else RevocationList(files.crl)
@@ -138,6 +142,7 @@ class Security:
             plain=self._plain,
             max_connections=max_connections,
             message_limit=message_limit,
+            on_connection=self.trust.watch,
         )
 
     def _current_context(self) -> ssl.SSLContext:
@@ -216,6 +221,16 @@ class Security:
             "(docs/operations/kubernetes-tls.md, If the certificate lacks a host name)",
         )
         return format_problem(f"this node's certificate is not valid for its host name {self._host}", advice)
+
+    def list_plaintext_callers(self) -> PlaintextCallers | None:
+        """Return who is connected without TLS, or None unless the node accepts both TLS and plaintext."""
+        if self.files is None or not self._plain:
+            return None
+        calls = sorted(self._authorizer.plaintext_calls)
+        return PlaintextCallers(
+            nodes=[host for kind, host in calls if kind == "node"],
+            clients=[host for kind, host in calls if kind == "client"],
+        )
 
     def problems(self) -> list[str]:
         """Return the current security problems for `raftstorage status`, one line each."""

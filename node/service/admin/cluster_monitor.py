@@ -162,7 +162,7 @@ def _redact(status: NodeStatus) -> NodeStatus:
         return replace(status, address="", error=status.error.partition(":")[0])
     reply = pb.StatusReply()
     reply.CopyFrom(status.reply)
-    for name in ("history", "past", "given_up", "problems", "connection_problems", "selected"):
+    for name in ("history", "past", "given_up", "problems", "connection_problems", "selected", "plaintext"):
         reply.ClearField(name)
     _add_redacted_problems(status.reply, reply)
     for peer in reply.peers:

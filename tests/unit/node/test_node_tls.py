@@ -23,6 +23,7 @@ from raftstorage.client import AccessDenied, ClientStorage
 from raftstorage.client.cluster import Call
 from raftstorage.client.cluster.streams.direct import DirectStream
 from raftstorage.node.diagnostics.findings import diagnose
+from raftstorage.node.diagnostics.notices import list_notices
 from raftstorage.node.diagnostics.problems import split_problem
 from raftstorage.ops.admin.polling import StatusClient
 from raftstorage.ops.cli import app
@@ -427,6 +428,48 @@ def test_all_certificates_are_replaced_under_load(secured: SecuredCluster) -> No
     load.end()
 
 
+def test_a_withdrawn_ca_loses_its_connections_and_no_commit_is_lost(
+    tmp_path: Path, wait_for: Callable[..., Any], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The keys of node 3 and of a client were stolen, so they stay with the old CA."""
+    monkeypatch.setattr("raftstorage.node.rpc.trust.TRUST_CHECK_SECONDS", 0.1)
+    old, new = Authority("Old"), Authority("New")
+    node, writer = old.issue(tmp_path / "node", "peer"), old.issue(tmp_path / "writer", "writer")
+    stolen = old.issue(tmp_path / "stolen", "peer", trusts=(old, new))
+    with closing(Nodes(tmp_path, {"tls": stolen}, tls=node)) as nodes:
+        nodes.stop(3)  # so that it does not lead
+        nodes.wait_for_leader()
+        nodes.start(3)
+        trusted = [nodes.members[1], nodes.members[2]]
+        load = Load(ClientStorage(trusted, tls=writer, wait_timeout=SECONDS))
+        with (
+            command_channel(trusted[0], access=client_access(stolen)) as channel,
+            StatusClient(trusted, client_access(writer)) as client,
+        ):
+
+            def count_links_to_stolen_node() -> int:
+                replies = [each.reply for each in client.query(SECONDS)]
+                if None in replies:
+                    return -1
+                return sum(peer.connected for each in replies for peer in each.peers if peer.node_id == 3)
+
+            watch = health_pb2_grpc.HealthStub(channel).Watch(health_pb2.HealthCheckRequest(), timeout=SECONDS)
+            next(watch)
+            wait_for(lambda: count_links_to_stolen_node() == 2, "node 3 to connect")
+            for signs, trusts in ((old, (old, new)), (new, (old, new)), (new, (new,))):
+                assert not watch.done()
+                signs.issue(node, "peer", trusts=trusts)
+                signs.issue(writer, "writer", trusts=trusts)
+                load.wait_for_more()
+                ClientStorage(trusted, tls=writer).close()
+            with pytest.raises(grpc.RpcError) as closed:
+                next(watch)
+            assert closed.value.code() is grpc.StatusCode.UNAVAILABLE
+            wait_for(lambda: count_links_to_stolen_node() == 0, "both nodes to drop node 3")
+        load.wait_for_more()
+        load.end()
+
+
 def test_a_cluster_switches_to_tls_while_serving(tmp_path: Path, wait_for: Callable[..., Any]) -> None:
     authority, probes = Authority(), f"127.0.0.1:{free_ports(1)[0]}"
     node, writer = authority.issue(tmp_path / "node", "peer"), authority.issue(tmp_path / "writer", "writer")
@@ -448,7 +491,9 @@ def test_a_cluster_switches_to_tls_while_serving(tmp_path: Path, wait_for: Calla
             ]
 
         wait_for(tells_only_of_the_client, "the node to reach its peers again, and to name the client")
-    plain.end()
+        assert client.query(SECONDS)[0].reply.plaintext == pb.PlaintextCallers(clients=["127.0.0.1"])
+        plain.end()
+        assert any("--insecure" in notice for notice in list_notices(client.query(SECONDS)))
     load = Load(safe)
     nodes.stop(1)
     nodes.start(1, insecure=False, health=probes)
