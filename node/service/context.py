@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 
@@ -15,6 +16,7 @@ from raftstorage.node.peers.clock import ClockReport
 from raftstorage.node.replica.admission import AdmissionLimits
 from raftstorage.node.service.handshake import DEFAULT_READ_SHARE, ReadShare
 from raftstorage.node.service.settings import ServiceSettings
+from raftstorage.node.transactions.spool_file import SpoolFile
 from raftstorage.node.versions import VERSIONS, Versions
 
 
@@ -35,3 +37,8 @@ class NodeContext:
     origin: Callable[[Any], str] = lambda call: ""  # the host:port that a call comes from
     tracing: Tracing | None = None
     exclusive: bool = False  # see `Welcome.exclusive`
+
+    @cached_property
+    def spool_file(self) -> SpoolFile:
+        """Holds the spools of the large transactions of all databases."""
+        return SpoolFile(self.directory)

@@ -22,7 +22,7 @@ from raftstorage.proto import storage_pb2 as pb
 MAX_PART_MEMORY_BYTES = 128 << 20
 #: The limit for the indexes. Half of it holds more than 20 million adjacent oids.
 MAX_INDEX_BYTES = 512 << 20
-#: Counted with each index, for the transaction's list of blobs. It also limits the number of open spool files.
+#: Counted with each index, for the transaction's list of blobs.
 TRANSACTION_OVERHEAD_BYTES = 256 << 10
 #: Data is not worth a sync of its own while the transaction's index is more than this many times as large.
 MAX_INDEX_TO_DATA_RATIO = 16

@@ -9,37 +9,37 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress
-from pathlib import Path
 
 from raftstorage.node.engine.types import EngineWriteError, is_disk_full
-from raftstorage.proto.util.files import Spool, sync
+from raftstorage.node.transactions.spool_file import SpoolFile, TransactionSpool
+from raftstorage.proto.util.files import sync
 
 #: A spool is written and synced in batches of this size. A node writes one batch at a time.
 BATCH_BYTES = 2 << 20
 
 
-def _close_in_thread(file: Spool) -> None:
+def _close_in_thread(file: TransactionSpool) -> None:
     with suppress(RuntimeError):  # the node is stopping, or no thread can be started: the loop closes the file
         asyncio.get_running_loop().run_in_executor(None, file.close)
 
 
 class SyncedSpool:
-    """A spool whose file is created, written, synced and closed in threads. Use it from the event loop.
+    """A spool that is written, synced and freed in threads. Use it from the event loop.
 
     `append` only buffers. The caller must await `flush` whenever `is_flush_due`, before it appends or reads again.
     The last, incomplete batch stays in memory, so all data that is read from the file has been synced.
     """
 
-    def __init__(self, directory: Path | None) -> None:
-        self._directory = directory
+    def __init__(self, spool_file: SpoolFile) -> None:
+        self._spool_file = spool_file
         self._loop = asyncio.get_running_loop()
-        self._file: Spool | None = None
+        self._file: TransactionSpool | None = None
         self._flushed_bytes = 0
         self._is_batch_ended = False
         self.buffer = bytearray()
 
     def __del__(self) -> None:
-        """Close the file in a thread, because the file system frees all its blocks during that call."""
+        """Close the spool in a thread, because the file system frees all its blocks during that call."""
         if self._file is not None:
             with suppress(RuntimeError):  # the loop is closed
                 self._loop.call_soon_threadsafe(_close_in_thread, self._file)
@@ -73,14 +73,15 @@ class SyncedSpool:
         self._is_batch_ended = False
 
     def _write_batch(self) -> None:
-        self._file = self._file or Spool(self._directory)
+        self._file = self._file or TransactionSpool(self._spool_file)
         self._file.append(self.buffer)
         try:
             sync(self._file.fileno())
         except OSError as error:
             if is_disk_full(error):
                 raise
-            raise EngineWriteError(f"cannot sync a large transaction in {self._directory}: {error}") from error
+            directory = self._spool_file.directory
+            raise EngineWriteError(f"cannot sync a large transaction in {directory}: {error}") from error
 
 
 class SpoolLock(asyncio.Lock):

@@ -8,6 +8,7 @@ import pytest
 from raftstorage.node.replica.budgets import Budgets
 from raftstorage.node.transactions import part_memory, parts, spooling
 from raftstorage.node.transactions.parts import PartAssembler, PartLimits, SerialMap
+from raftstorage.node.transactions.spool_file import SpoolFile
 from raftstorage.proto import storage_pb2 as pb
 
 from tests.unit.node.transactions.harness import A, B, C, oid
@@ -181,8 +182,9 @@ def test_random_parts_are_read_back_as_sent_and_stay_within_the_limits(budgets, 
         outcomes.add("read back")
 
     async def run():
+        spool_file = SpoolFile(tmp_path)
         assemblers = [
-            PartAssembler(LIMITS, lambda: spooling.SyncedSpool(tmp_path), budgets)
+            PartAssembler(LIMITS, lambda: spooling.SyncedSpool(spool_file), budgets)
             for _ in range(1 + budgets.is_shared)
         ]
         for _ in range(600):

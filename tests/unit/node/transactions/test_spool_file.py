@@ -1,0 +1,39 @@
+"""Spools that share a file keep their own data, and free their own space."""
+
+import os
+import sys
+
+from raftstorage.node.transactions.spool_file import BLOCK_BYTES, SpoolFile, TransactionSpool
+
+
+def test_random_spools_match_a_model(tmp_path, rng):
+    spool_file = SpoolFile(tmp_path)
+    model: dict[TransactionSpool, dict[int, bytes]] = {}
+    for _ in range(400):
+        if not model or rng.random() < 0.15:
+            model[TransactionSpool(spool_file)] = {}
+        spool = rng.choice(list(model))
+        if rng.random() < 0.15:
+            del model[spool]
+            spool.close()
+        else:
+            data = rng.randbytes(rng.choice([1, 100, BLOCK_BYTES, BLOCK_BYTES + 1, 20_000]))
+            model[spool][spool.append(data)] = data
+        for spool, written in model.items():
+            for position, data in written.items():
+                skipped = rng.randrange(len(data))
+                assert spool.read(position + skipped, len(data) - skipped) == data[skipped:]
+
+
+def test_a_closed_spool_frees_its_space_beside_an_open_spool(tmp_path):
+    spool_file = SpoolFile(tmp_path)
+    lasting, brief = TransactionSpool(spool_file), TransactionSpool(spool_file)
+    lasting.append(b"data")
+    for _ in range(100):
+        brief.append(os.urandom(10_000))
+    brief.close()
+    if sys.platform == "linux":
+        assert os.fstat(lasting.fileno()).st_blocks * 512 < 100_000
+    lasting.close()
+    brief.append(b"data")
+    assert os.fstat(brief.fileno()).st_size == 4, "the last spool takes the file with it"
