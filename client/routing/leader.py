@@ -21,6 +21,7 @@ from typing import NamedTuple
 
 from raftstorage.client.errors import ClusterError
 from raftstorage.client.routing.balancer import Replica
+from raftstorage.client.routing.deadline import Deadline
 from raftstorage.client.routing.retry import (
     OVERLOAD_REASONS,
     UNKNOWN_OUTCOME_REASONS,
@@ -172,8 +173,7 @@ def leader_flow(
         context: The client's shared state.
         call: The request for the first attempt.
         timeout: Seconds until the deadline, which is extended by the time that slow nodes need for the call's
-            parts. No attempt starts after the deadline. The attempt in flight may outlast it, because its timeout
-            starts again whenever a part leaves, or the leader reports progress.
+            parts. Progress moves the deadline, as `deadline.py` describes.
         make_retry: Builds the request for later attempts, such as a Commit after a Finish. It is not used while
             the leader that holds the vote only asks the client to retry later.
         start_at: The address of the leader that holds the vote.
@@ -217,7 +217,6 @@ class _LeaderCall:
     _is_substitute: bool  # the target was chosen only because the leader was unreachable
     _series: deque[Call] | None = None  # the requests that follow if the latest attempt succeeds
     _space_wait: SpaceWait | None = None  # created at the first rejection
-    _prolonged_until = -math.inf  # the end of the wait for the latest attempt, if progress has prolonged it
     _pause_until: float
     _is_pause_fixed: bool  # only a new leader ends the pause early
 
@@ -242,8 +241,7 @@ class _LeaderCall:
         self._has_voted = bool(start_at)
         self._committing = committing
         self._space_timeout = space_timeout
-        self._timeout = timeout + call.parts.extra_timeout
-        self._deadline = clock() + self._timeout
+        self._deadline = Deadline(clock(), timeout + call.parts.extra_timeout)
         self._backoff: Backoff | None = None  # created for the first pause, which most calls never reach
         self._tried: set[str] = set()
         self._known_leader = table.term, table.leader_id  # when the latest replica was chosen
@@ -252,7 +250,7 @@ class _LeaderCall:
 
     def prepare_attempt(self) -> State:
         """Handle the state SEND."""
-        table, left = self._table, self._deadline - self._clock()
+        table, left = self._table, self._deadline.at - self._clock()
         if left <= 0:
             return EXPIRED
         if self._known_leader != (leader_now := (table.term, table.leader_id)):
@@ -266,7 +264,6 @@ class _LeaderCall:
             return self._start_pause(0.0)
         if self.attempt:
             self._context.count_retry(self._call.kind)
-            self._prolonged_until = -math.inf
             self._take_progress(target)  # a notice that is left over concerns an earlier attempt
         if target.address != self._holder:
             self._holder = ""  # the leader that holds the vote has been replaced
@@ -274,7 +271,7 @@ class _LeaderCall:
             self._request = self._call
         else:
             self._request = self._make_retry()
-            left = max(0.0, self._deadline - self._clock())
+            left = max(0.0, self._deadline.at - self._clock())
         if self._request.kind in ("vote", "commit"):
             self._context.set_last_seen(self._request.message.last_seen)
         self._series = None
@@ -314,7 +311,7 @@ class _LeaderCall:
             event = outcome.event
             if event.HasField("blob_stored") or event.failure.reason in VOTE_LOST_REASONS:
                 self.attempts[self.attempt] = None  # it has committed nothing
-                if (left := self._deadline - self._clock()) <= 0:
+                if (left := self._deadline.at - self._clock()) <= 0:
                     return EXPIRED
                 self._request = self._series.popleft()
                 return self._send_request(left)
@@ -325,28 +322,25 @@ class _LeaderCall:
                 return DONE
         elif isinstance(outcome, Signal):
             if self._take_progress(self._target):
-                self._prolonged_until = self._clock() + self._timeout
+                self._deadline.record_progress(self._clock())
             if self._stops_waiting():
+                self._deadline.record_interruption()
                 self._holder = ""
                 return SEND
         else:
             _record_attempt(self.attempts, outcome)
             if outcome.attempt == self.attempt:
                 return self._on_rejection(outcome.event) if isinstance(outcome, Response) else self._on_loss()
-        self.step = Step(None, max(0.0, min(self._measure_wait_left(), 1.0)))
+        self.step = Step(None, max(0.0, min(self._deadline.at - self._clock(), 1.0)))
         return WAIT
 
     def _take_progress(self, replica: Replica) -> bool:
         return replica.take_progress(getattr(self._call.message, "transaction_id", b""))
 
-    def _measure_wait_left(self) -> float:
-        """Return the seconds for which the latest attempt may still wait for its response."""
-        return max(self._deadline, self._prolonged_until) - self._clock()
-
     def _stops_waiting(self) -> bool:
         """Return whether to give up on the latest attempt, which has had no response."""
         table = self._table
-        if self._measure_wait_left() <= 0:
+        if self._deadline.at - self._clock() <= 0:
             return True
         if table.term > self._known_leader[0] and self._has_other_leader():
             return True  # the old leader may never respond
@@ -356,12 +350,14 @@ class _LeaderCall:
         return False
 
     def _on_loss(self) -> State:
+        self._deadline.record_interruption()
         # Only the direct stream was lost, or the leader may soon be back through a relay.
         may_return = self._target.connected or self._target is self._table.leader()
         return self._take_action(BACK_OFF if may_return else TRY_ANOTHER_NODE, pb.Failure())
 
     def _on_rejection(self, event: pb.Event) -> State:
         failure = event.failure
+        self._deadline.record_rejection(failure)
         if failure.reason in OVERLOAD_REASONS:
             self._context.count_rejection(failure.reason)
         if (action := choose_action(failure.reason, self._collect_facts(failure))) is None:
@@ -388,7 +384,7 @@ class _LeaderCall:
         if not action.keeps_vote:
             self._holder = ""
         if action.waits_for_space:
-            self._deadline = min(self._deadline, self._clock() + self._context.disk_full_timeout)
+            self._deadline.limit(self._clock() + self._context.disk_full_timeout)
         match action.pause:
             case Pause.NONE:
                 return SEND
@@ -399,7 +395,7 @@ class _LeaderCall:
                     return EXPIRED
                 return self._start_pause(min(longest, retry_after_seconds(failure, self._context.random)))
             case Pause.PROMOTION:
-                left = self._deadline - self._clock()
+                left = self._deadline.at - self._clock()
                 is_early = left > 3 * READ_ONLY_RETRY_SECONDS
                 return self._start_pause(READ_ONLY_RETRY_SECONDS if is_early else max(left, RETRY_CUTOFF_SECONDS))
 
@@ -421,9 +417,9 @@ class _LeaderCall:
                 self._backoff = Backoff()
             seconds = self._backoff.next(self._context.random)
         self._is_pause_fixed = bool(fixed_seconds)
-        self._pause_until = min(self._deadline, self._clock() + seconds)
-        if fixed_seconds and self._deadline - self._pause_until < RETRY_CUTOFF_SECONDS:
-            self._pause_until = self._deadline
+        self._pause_until = min(self._deadline.at, self._clock() + seconds)
+        if fixed_seconds and self._deadline.at - self._pause_until < RETRY_CUTOFF_SECONDS:
+            self._pause_until = self._deadline.at
         return self._continue_pause()
 
     def _continue_pause(self) -> State:

@@ -258,18 +258,20 @@ def test_a_commit_times_out_only_after_its_progress_has_ended(world, reported_id
 
 
 @pytest.mark.parametrize(
-    ("kind", "refusal", "error"),
+    ("kind", "refusal", "error", "attempts"),
     [
-        ("vote", retry_later(pb.STORAGE_FULL, 100), StorageFull),
-        ("vote", retry_later(pb.BUSY, 100), StorageBusy),
-        ("vote", failure(pb.NOT_LEADER), ClientDisconnected),
-        ("vote", None, ClientDisconnected),
-        ("commit", retry_later(pb.STORAGE_FULL, 100), StorageFull),
-        ("commit", failure(pb.LEADERSHIP_LOST), CommitOutcomeUnknown),
-        ("commit", None, CommitOutcomeUnknown),
+        ("vote", retry_later(pb.STORAGE_FULL, 100), StorageFull, 2),
+        ("vote", retry_later(pb.BUSY, 100), StorageBusy, 2),
+        ("vote", failure(pb.NOT_LEADER), ClientDisconnected, 5),
+        ("vote", None, ClientDisconnected, 5),
+        ("commit", retry_later(pb.STORAGE_FULL, 100), StorageFull, 2),
+        ("commit", failure(pb.INTERNAL), CommitOutcomeUnknown, 2),
+        ("commit", failure(pb.STOPPING), CommitOutcomeUnknown, 5),
+        ("commit", failure(pb.LEADERSHIP_LOST), CommitOutcomeUnknown, 5),
+        ("commit", None, CommitOutcomeUnknown, 5),
     ],
 )
-def test_progress_prolongs_only_the_attempt_in_flight(world, kind, refusal, error):
+def test_progress_survives_a_few_interruptions_but_no_refusal(world, kind, refusal, error, attempts):
     """Every attempt makes progress for three seconds, and then fails. The timeout is five seconds."""
     begun, starts = world.now, []
     message = (pb.Vote if kind == "vote" else pb.Commit)(transaction_id=b"ours")
@@ -287,7 +289,17 @@ def test_progress_prolongs_only_the_attempt_in_flight(world, kind, refusal, erro
                 world.tell(StreamLost(send.address, send.attempt))
             else:
                 world.tell(Response(send.address, refusal, send.attempt))
-    assert len(starts) == 2 and starts[-1] < begun + 5 < world.now
+    assert len(starts) == attempts
+
+
+def test_a_slow_commit_follows_a_new_leader_after_its_first_deadline(world):
+    begun = world.now
+    world.start(world.lead(Call("commit", pb.Commit(transaction_id=b"ours")), committing=True))
+    while world.now < begun + 20:
+        world.table.leader().sending_ids = {b"ours"}
+        world.tell(Signal.TIMEOUT)
+    world.table.update_leader(pb.Leader(term=2, node_id=2, address="b"))
+    assert world.tell(Signal.TOPOLOGY_CHANGED).address == "b"
 
 
 def test_a_notice_for_an_earlier_attempt_does_not_prolong_the_next(world):
