@@ -7,6 +7,7 @@ import os
 import pytest
 from raftstorage.client.cluster.calls import blobs as remote
 from raftstorage.client.cluster.loop import run_in_loop
+from raftstorage.client.storage import blob_staging
 from raftstorage.client.storage.errors import RecordTooLarge
 from raftstorage.proto import storage_pb2 as pb
 from ZODB.Connection import TransactionMetaData
@@ -68,6 +69,27 @@ def test_the_uploads_in_flight_are_limited(mock_cluster, storage, source, monkey
     monkeypatch.setattr(remote, "MAX_SMALL_UPLOADS", 5)
     commit_blobs(mock_cluster, storage, source, [size] * 8)
     assert max(counts) == expected and not in_flight
+
+
+def test_a_copy_limits_its_uploads_in_flight(storage, monkeypatch):
+    """The uploads are mocks."""
+    in_flight, counts = set(), []
+
+    class MockUpload:
+        def __init__(self, cluster, data, **_):
+            self.blob = pb.Blob(size=len(data))
+            in_flight.add(self)
+            counts.append(len(in_flight))
+
+        def wait(self):
+            in_flight.remove(self)
+
+    monkeypatch.setattr(blob_staging, "SmallUpload", MockUpload)
+    monkeypatch.setattr(remote, "MAX_SMALL_UPLOADS", 5)
+    copier = blob_staging.BlobCopier(storage.cluster, None, lambda: None)
+    for _ in range(8):
+        copier._start_small_upload(b"data")
+    assert max(counts) == 5
 
 
 @pytest.mark.parametrize("fault", ["none", "lose_request", "lose_response_to", "failover", "busy"])
