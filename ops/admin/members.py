@@ -17,6 +17,8 @@ from rich.table import Table
 
 #: Resolver errors that mean the host name does not exist, as opposed to the resolver being unreachable.
 UNKNOWN_HOST_ERRORS = frozenset({socket.EAI_NONAME, getattr(socket, "EAI_NODATA", socket.EAI_NONAME)})
+#: The least time that a step of `remove_by_address` gets, unless the whole timeout is shorter.
+MIN_CALL_SECONDS = 30.0
 
 
 def list_members(addresses: Sequence[str], timeout: float) -> pb.MembersReply:
@@ -39,14 +41,19 @@ def remove_by_address(addresses: Sequence[str], timeout: float, leaving: Sequenc
     host names no longer resolve, as happens after a Helm release is deleted.
     """
     deadline = time.monotonic() + timeout
+
+    def choose_call_timeout() -> float:
+        """Return the remaining time, but enough for a slow node to confirm a removal that ended late."""
+        return max(deadline - time.monotonic(), min(timeout, MIN_CALL_SECONDS))
+
     while True:
         try:
-            reply = list_members(addresses, max(POLL_SECONDS, deadline - time.monotonic()))
+            reply = list_members(addresses, choose_call_timeout())
             node = next((each.node_id for each in reply.members if each.address in leaving), 0)
             if not node and not reply.joint:
                 return reply
             if node:
-                change_members(addresses, max(POLL_SECONDS, deadline - time.monotonic()), remove=node)
+                change_members(addresses, choose_call_timeout(), remove=node)
                 continue
         except CommandError as error:
             # Exit code 2 means an invalid argument, which a retry cannot fix.

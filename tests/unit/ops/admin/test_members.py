@@ -16,6 +16,7 @@ from raftstorage.ops.admin import members
 from raftstorage.ops.cli import app
 from raftstorage.ops.local import free_ports
 from raftstorage.ops.output.errors import CommandError
+from raftstorage.proto import admin_pb2 as pb
 from typer.testing import CliRunner
 
 from tests.support.in_process import Nodes
@@ -69,3 +70,20 @@ def test_a_refusal_that_quotes_another_new_leader_is_final(nodes: Nodes, monkeyp
     with pytest.raises(CommandError, match="refused to join"):
         members.change_members([nodes.addresses], 60.0, add="127.0.0.1:2")
     assert invite.call_count == 1
+
+
+@pytest.mark.parametrize(("timeout", "expected"), [(1, 1), (30, 30), (300, members.MIN_CALL_SECONDS)])
+def test_leave_has_time_to_confirm_a_late_removal(monkeypatch, timeout, expected):
+    """The clock and the leader are mocks."""
+    clock, timeouts = SimpleNamespace(now=0.0), []
+
+    def call_leader(addresses, seconds, method, request, **_):
+        timeouts.append(seconds)
+        if method == "ChangeMembers":
+            clock.now += seconds
+        return pb.MembersReply(members=[] if clock.now else [{"node_id": 3, "address": "pod-3:7441"}])
+
+    monkeypatch.setattr(members, "time", SimpleNamespace(monotonic=lambda: clock.now))
+    monkeypatch.setattr(members, "call_leader", call_leader)
+    assert not members.remove_by_address(["pod-1:7441"], timeout, ["pod-3:7441"]).members
+    assert timeouts == [timeout, timeout, expected]
