@@ -16,6 +16,8 @@ UNCONFIRMED_OTHER = {"other_tids": (SEEN,), "unconfirmed_ids": (3,)}
 MAJORITY = {"node_id": 1, "members": [{"node_id": node} for node in (1, 2, 3)]}
 RESTORED = {"set_back": True, "leader": MAJORITY}
 RENAMED = {"node_id": 1, "history": "next", "past": ["mine"]}
+WITH_LEADER = {"other_tids": (SEEN,), "is_leader_connected": True, "leader_id": 1}
+AHEAD = {"timeline_id": "next", "past_timeline_ids": ["mine"], "other_tids": (SEEN,)}
 
 
 def check(function, client, welcome, expected):
@@ -73,6 +75,18 @@ def test_a_node_must_be_the_expected_member_of_the_cluster(client, welcome, expe
         ({"other_tids": (SEEN,)}, {"leader": RENAMED}, Timeline.RENAMED),
         ({"other_tids": (SEEN,), "is_leader_connected": True}, {"leader": RENAMED}, WrongCluster),
         ({"other_tids": (SEEN,)}, {"leader": RENAMED | {"node_id": 0}}, WrongCluster),
+        # A cluster that has just started from copied directories
+        ({"latest": Z64}, {"leader": RENAMED, "last_tid": Z64}, Timeline.RENAMED),
+        ({"latest": Z64}, {"leader": RENAMED | {"past": []}, "last_tid": Z64}, WrongCluster),
+        ({}, {"leader": RENAMED, "last_tid": Z64}, WrongCluster),
+        (WITH_LEADER, {"leader": RENAMED}, Reconnect),
+        (WITH_LEADER | {"leader_id": 2}, {"leader": RENAMED}, WrongCluster),
+        (WITH_LEADER, {"leader": RENAMED | {"past": []}}, WrongCluster),
+        (AHEAD, {}, Reconnect),
+        (AHEAD, {"leader": {"history": "other"}}, WrongCluster),
+        (AHEAD, {"set_back": True}, WrongCluster),
+        (AHEAD | {"other_tids": ()}, {}, WrongCluster),
+        # Rollbacks
         ({}, {"set_back": True}, Timeline.ROLLED_BACK),
         ({}, {"set_back": True, "leader": {}}, Timeline.ROLLED_BACK),
         ({"timeline_id": ""}, {"set_back": True}, Timeline.ROLLED_BACK),
