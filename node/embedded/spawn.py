@@ -13,6 +13,7 @@ from typing import IO
 from raftstorage.node.datadir.identity import DirectoryError, acquire_lock
 from raftstorage.node.embedded.named_databases import refuse_database_name
 from raftstorage.node.service.settings import ServiceSettings
+from raftstorage.proto.util.child_commands import build_python_command
 from raftstorage.proto.util.presence import exists
 from raftstorage.proto.util.threads import get_unpatched
 
@@ -98,7 +99,9 @@ def _spawn(path: Path, limits: ServiceSettings, mode: str) -> IO[str]:
     The daemon is not a child of this process, because the application may wait for all of its children.
     """
     sizes = (str(limits.max_record_bytes), str(limits.max_transaction_bytes))
-    command = [_python_executable(), "-P", "-m", "raftstorage.node.embedded", str(path), mode, *sizes]
+    command = build_python_command(
+        "-m", "raftstorage.node.embedded", str(path), mode, *sizes, python=_python_executable()
+    )
     command += filter(None, [limits.blob_store])
     modules = os.pathsep.join(str(Path(each).absolute()) for each in sys.path if each)
     # `subprocess` is not usable under gevent: the original module depends on functions that gevent patches, and

@@ -175,6 +175,7 @@ def populate(target: Target) -> None:
 
 def measure(target: Target, job: Job) -> float:
     """Run a job, and return the combined rate of all clients per second. Raises CommandError if a client fails."""
+    os.environ["PYTHONSAFEPATH"] = "1"  # the same as `-P`, for the commands that `multiprocessing` builds
     context = multiprocessing.get_context("forkserver")
     context.set_forkserver_preload(_PRELOADED_MODULES)
     barrier = context.Barrier(job.clients)

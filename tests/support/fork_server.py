@@ -148,7 +148,7 @@ def _run_program(words: Sequence[str]) -> None:
         except _Exec as call:
             _python, command, environment = call.args
         _replace_environment(environment)
-        _run_program(command[1:])
+        _run_program(command[command.index("-m") :])
     else:
         sys.argv = [program, *arguments]
         if program == "raftstorage.node":

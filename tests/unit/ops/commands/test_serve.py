@@ -55,4 +55,4 @@ def test_defaults_apply_only_to_options_that_the_file_leaves_open(
     (tmp_path / "node.toml").write_text(config)
     variables = {"RAFTSTORAGE_NODE_CONFIG": str(tmp_path / "node.toml")}
     assert CliRunner().invoke(app, ["serve", "--dir", "data"], env=variables).exit_code == 0
-    assert " ".join(executed[3:]) == f"--ready text {expected} --dir data"
+    assert " ".join(executed[4:]) == f"--ready text {expected} --dir data"
