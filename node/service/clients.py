@@ -30,9 +30,10 @@ MAX_LOGGED, LOG_WINDOW_SECONDS = 10, 10.0
 
 
 class Disconnection(NamedTuple):
-    """The numbers of a client's transactions that were aborted, and whose Finish or Commit had arrived."""
+    """The numbers of a client's transactions, as in `EndClientReply`."""
 
     aborted: int
+    voted: int
     too_late: int
 
 
@@ -93,7 +94,7 @@ class ClientInspector:
         ]
 
     def disconnect(self, client_id: str) -> Disconnection | None:
-        """End a client's sessions, and abort what holds its locks. Returns None if it is not connected here."""
+        """End a client's sessions, and release its locks. Returns None if it is not connected here."""
         found = [each for each in self._sessions if each.handshake_done and each.client.id == client_id]
         if not found:
             return None
@@ -101,12 +102,13 @@ class ClientInspector:
         identities = set(map(_identify, found))
         commits = self._coordinator.commits_in_progress().values()
         too_late = sum(not each.is_abortable and _identify(each.holder.owner) in identities for each in commits)
+        voted = sum(txn.owner in found for txn in self._coordinator.voted.values())
         aborted = 0
         for session in found:
             aborted += self._coordinator.abort_votes_of(session, now)
             session.end(grpc.StatusCode.UNAVAILABLE, "an operator ended this session")
             log.warning("an operator ended the session of %s", describe_client(session.client))
-        return Disconnection(aborted, too_late)
+        return Disconnection(aborted, voted, too_late)
 
     def log_expired_lease(self, vote: PendingTransaction) -> None:
         """Log a warning, rate-limited, that a vote's lease has expired."""

@@ -72,7 +72,8 @@ def test_operator_terminates_a_client_that_hangs_between_vote_and_finish(
     shown = run("clients", *where)
     assert 'client "[red]hung[2J<b>" (' in shown and f"holds object {u64(oid):#x} (persistent.mapping." in shown
 
-    assert "and aborted 1 transaction" in run("clients", "end", name[:8], *where)
+    ended = run("clients", "end", name[:8], *where)
+    assert "1 voted transaction, which may still commit" in ended and "aborted" not in ended
     waits.join(20)
     assert not waits.is_alive()
     before, after = ports(found["[red]hung[2J<b>"]), set()
