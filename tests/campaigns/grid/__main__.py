@@ -1,8 +1,8 @@
 """Compares two git revisions: `python -m tests.campaigns.grid OLD NEW`.
 
 Each operation runs under each condition on three nodes, once with each revision's nodes, client and commands. An
-oracle then compares the data with a FileStorage. `results.py` defines bad and worse cells. The exit status is 1 if
-NEW has such a cell that `accepted.py` does not list.
+oracle then compares the data with a FileStorage, and `end_checks.py` follows. `results.py` defines bad and worse
+cells. The exit status is 1 if NEW has such a cell that `accepted.py` does not list.
 
 Run it on an idle machine. It needs a C compiler. The slow volumes need root and the blkio controller of
 cgroup v1, and are skipped otherwise. Results and logs are kept: delete a cell's JSON file to run it again.
@@ -23,8 +23,9 @@ import typer
 
 from tests.campaigns.grid import table
 from tests.campaigns.grid.comparison import Comparison, extract_revision
-from tests.campaigns.grid.conditions import CONDITIONS, SKIPPED_CELLS, SlowVolumes
+from tests.campaigns.grid.conditions import CONDITIONS, SlowVolumes
 from tests.campaigns.grid.operations import OPERATIONS
+from tests.campaigns.grid.skipped import find_skip_reason
 from tests.support.throttled_volume import restart_with_own_mounts
 
 
@@ -41,10 +42,13 @@ def main(
     condition: Annotated[
         list[str] | None, typer.Option(help=f"Only these columns: {', '.join(CONDITIONS)}.")
     ] = None,
+    cell: Annotated[list[str] | None, typer.Option(help="Only these cells, each as ROW.COLUMN.")] = None,
     directory: Annotated[Path, typer.Option(help="Keeps the data sets, results and logs.")] = Path("build/grid"),
 ) -> None:
-    operations, conditions = select_names(operation, OPERATIONS), select_names(condition, CONDITIONS)
-    if any(CONDITIONS[name] is SlowVolumes for name in conditions) and not SlowVolumes.find_skip_reason():
+    cells = list(itertools.product(select_names(operation, OPERATIONS), select_names(condition, CONDITIONS)))
+    by_name = {".".join(names): names for names in cells}
+    cells = [by_name[name] for name in select_names(cell, by_name)]
+    if any(CONDITIONS[name] is SlowVolumes for _, name in cells) and not SlowVolumes.find_skip_reason():
         restart_with_own_mounts()
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(2))
     logging.disable(logging.WARNING)  # the oracle's clients would interrupt the table
@@ -58,13 +62,13 @@ def main(
     typer.echo(f"Each figure is for {old} / {new}. The logs are in {comparison.results}.\n")
     typer.echo(table.format_heading())
     has_passed = True
-    for names in itertools.product(operations, conditions):
-        if reason := SKIPPED_CELLS.get(names) or CONDITIONS[names[1]].find_skip_reason():
+    for names in cells:
+        if reason := find_skip_reason(*names) or CONDITIONS[names[1]].find_skip_reason():
             typer.echo(table.format_skipped(*names, reason))
             continue
-        cell = comparison.complete_cell(*names)
-        typer.echo(table.format_cell(cell, old_version))
-        has_passed &= table.has_passed(cell, old_version)
+        result = comparison.complete_cell(*names)
+        typer.echo(table.format_cell(result, old_version))
+        has_passed &= table.has_passed(result, old_version)
     raise typer.Exit(0 if has_passed else 1)
 
 

@@ -18,11 +18,8 @@ class Acceptance(NamedTuple):
     old_version: str = ""
 
 
-ACCEPTED = (
-    Acceptance("pack", ("live-site",), "seconds", "a pack yields to loads", "0.13.0"),
-    Acceptance("verify", ("live-site",), "seconds", "verify yields to loads", "0.13.0"),
-    Acceptance("undo", (), "TMPDIR MB", "an undo spools its records twice, to save memory", "0.13.0"),
-)
+#: This includes the requests and round trips that a release adds on purpose.
+ACCEPTED: tuple[Acceptance, ...] = ()
 
 
 def find_reason(cell: Cell, finding: str, old_version: str) -> str:

@@ -1,14 +1,19 @@
-"""The client of an operation, as a program of either release: `application OPERATION ARGUMENT...`.
+"""The client of an operation, as a program of either release: `application COUNTS OPERATION ARGUMENT...`.
 
 It prints a line when it is ready, and starts after a line of input. It then prints SENDING before it first sends
-the operation's data, and ACKNOWLEDGED after each commit. Its exit status is the outcome.
+the operation's data, and ACKNOWLEDGED after each commit. Its exit status is the outcome. The file
+COUNTS gets its requests and round trips.
 """
 
 from __future__ import annotations
 
 import io
+import os
 import sys
-from contextlib import closing, redirect_stdout, suppress
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, redirect_stdout, suppress
+from pathlib import Path
 
 import transaction
 import ZODB
@@ -22,6 +27,7 @@ from ZODB.serialize import ObjectWriter
 from ZODB.utils import p64, z64
 
 from tests.campaigns.grid import content
+from tests.campaigns.grid.traffic import TrafficCounter
 
 SENDING, ACKNOWLEDGED = "sending", "acknowledged"
 UNKNOWN_OUTCOME_STATUS, WRONG_DATA_STATUS = 75, 76
@@ -32,21 +38,41 @@ MAX_ATTEMPTS = 4
 
 
 def report(event: str) -> None:
-    print(event, flush=True)
+    os.write(1, f"{event}\n".encode())  # in one write, because several threads report
 
 
-def wait_for_start() -> None:
+def wait_for_start(traffic: TrafficCounter) -> None:
     report("ready")
     input()
+    traffic.reset()
+
+
+def create_metadata() -> TransactionMetaData:
+    return TransactionMetaData(content.USER, content.DESCRIPTION, dict(content.EXTENSION))
+
+
+def commit() -> None:
+    current = transaction.get()
+    current.user = content.USER
+    current.description = content.DESCRIPTION
+    current.extension.update(content.EXTENSION)
+    current.commit()
+    report(ACKNOWLEDGED)
+
+
+def open_storage(database: str) -> ClientStorage:
+    """Open another storage of the cluster in the command line."""
+    addresses, blob_dir = sys.argv[3:5]
+    return ClientStorage(
+        f"{addresses}/{database}", blob_dir=f"{blob_dir}-{database}", warm_start=False, **TIMEOUTS
+    )
 
 
 def commit_result(connection, key: int, value: object) -> None:
     """Store a result, and count it in the counter that the editor shares."""
     connection.root()["results"][key] = value
     connection.root()["counter"].change(1)
-    transaction.get().note(content.DESCRIPTION)
-    transaction.commit()
-    report(ACKNOWLEDGED)
+    commit()
 
 
 def commit_small_transactions(db: ZODB.DB, count: int) -> None:
@@ -55,12 +81,44 @@ def commit_small_transactions(db: ZODB.DB, count: int) -> None:
     for number in range(count):
         for attempt in range(1, MAX_ATTEMPTS + 1):
             try:
+                if content.COPY_DATABASE in db.databases:
+                    connection.get_connection(content.COPY_DATABASE).root()["count"] = number + 1
                 commit_result(connection, number, PersistentMapping(value=content.make_bytes(number, 200)))
                 break
             except ConflictError:
                 transaction.abort()
                 if attempt == MAX_ATTEMPTS:
                     raise
+
+
+def commit_jointly(db: ZODB.DB, count: int) -> None:
+    storage = open_storage(content.COPY_DATABASE)
+    with closing(ZODB.DB(storage, database_name=content.COPY_DATABASE, databases=db.databases)):
+        try:
+            commit_small_transactions(db, count)
+        finally:
+            transaction.abort()
+
+
+def commit_concurrently(db: ZODB.DB, writers: int) -> None:
+    ready = threading.Barrier(writers, lambda: report(SENDING))
+
+    def write(writer: int, storage: ClientStorage) -> None:
+        metadata = create_metadata()
+        try:
+            storage.tpc_begin(metadata)
+            for record in content.make_concurrent_records(writer):
+                storage.store(storage.new_oid(), z64, record, "", metadata)
+        finally:
+            ready.wait()
+        storage.tpc_vote(metadata)
+        storage.tpc_finish(metadata)
+        report(ACKNOWLEDGED)
+
+    with ExitStack() as stack:
+        storages = [stack.enter_context(closing(open_storage(content.SITE_DATABASE))) for _ in range(writers)]
+        with ThreadPoolExecutor(writers) as threads:
+            list(threads.map(write, range(writers), storages))
 
 
 def upload_blob(db: ZODB.DB, megabytes: int) -> None:
@@ -84,7 +142,7 @@ def commit_large_records(db: ZODB.DB, megabytes: int) -> None:
 
 
 def commit_many_objects(db: ZODB.DB, count: int) -> None:
-    storage, metadata = db.storage, TransactionMetaData(description=content.DESCRIPTION)
+    storage, metadata = db.storage, create_metadata()
     with db.transaction() as connection:
         counter = connection.root()["counter"]
         changed = ObjectWriter().serialize(Length(counter() + 1))
@@ -105,14 +163,15 @@ def undo_blanking(db: ZODB.DB, megabytes: int) -> None:
     (entry,) = db.undoLog(0, 1, lambda each: each["time"] <= blanked)
     report(SENDING)
     db.undo(entry["id"])
-    transaction.commit()
-    report(ACKNOWLEDGED)
+    commit()
 
 
 PROGRAMS = {
     function.__name__: function
     for function in (
         commit_small_transactions,
+        commit_jointly,
+        commit_concurrently,
         upload_blob,
         download_blob,
         commit_large_records,
@@ -122,10 +181,9 @@ PROGRAMS = {
 }
 
 
-def run_program(name: str, addresses: str, blob_dir: str, size: str) -> None:
-    storage = ClientStorage(addresses, blob_dir=blob_dir, warm_start=False, **TIMEOUTS)
-    with closing(ZODB.DB(storage, large_record_size=1 << 30)) as db:
-        wait_for_start()
+def run_program(traffic: TrafficCounter, name: str, size: str) -> None:
+    with closing(ZODB.DB(open_storage(content.SITE_DATABASE), large_record_size=1 << 30)) as db:
+        wait_for_start(traffic)
         try:
             PROGRAMS[name](db, int(size))
         except CommitOutcomeUnknown:
@@ -134,20 +192,21 @@ def run_program(name: str, addresses: str, blob_dir: str, size: str) -> None:
             transaction.abort()
 
 
-def run_command(*arguments: str) -> None:
+def run_command(traffic: TrafficCounter, *arguments: str) -> None:
     from raftstorage.ops.cli import app
 
     # The help imports the command, so that the middle of the run is not still the start of Python.
     with suppress(SystemExit), redirect_stdout(io.StringIO()):
         app([arguments[0], "--help"])
-    wait_for_start()
+    wait_for_start(traffic)
     report(SENDING)
     with redirect_stdout(sys.stderr):
         app(list(arguments), prog_name="raftstorage")
 
 
 if __name__ == "__main__":
-    if sys.argv[1] in PROGRAMS:
-        run_program(*sys.argv[1:])
+    counter = TrafficCounter(Path(sys.argv[1]))
+    if sys.argv[2] in PROGRAMS:
+        run_program(counter, sys.argv[2], size=sys.argv[5])
     else:
-        run_command(*sys.argv[1:])
+        run_command(counter, *sys.argv[2:])

@@ -19,7 +19,7 @@ from raftstorage.client.errors import CommitOutcomeUnknown
 from ZODB.blob import Blob
 
 from tests.campaigns.grid.application import TIMEOUTS
-from tests.campaigns.grid.content import FURTHER_BLOB_BYTES, make_bytes
+from tests.campaigns.grid.content import BYSTANDER_DESCRIPTION, FURTHER_BLOB_BYTES, make_bytes
 
 PERIOD_SECONDS = {"read": 0.25, "write": 0.25, "edit": 1.0}
 
@@ -45,7 +45,7 @@ def use_root(root, kind: str) -> None:
 def make_call(db: ZODB.DB, kind: str) -> None:
     begun, error, is_unknown = time.monotonic(), "", False
     try:
-        with db.transaction() as connection:
+        with db.transaction(BYSTANDER_DESCRIPTION) as connection:
             use_root(connection.root(), kind)
     except Exception as failure:
         error, is_unknown = repr(failure)[:200], isinstance(failure, CommitOutcomeUnknown)

@@ -1,4 +1,4 @@
-"""Three nodes of one release, with the means to emulate their volumes and links."""
+"""Three nodes with TLS, with the means to emulate their volumes and links."""
 
 from __future__ import annotations
 
@@ -7,10 +7,14 @@ import subprocess
 import sys
 from pathlib import Path
 
+from raftstorage.ops.admin.polling import StatusClient
+from raftstorage.ops.certificates.authority import LocalCertificates
 from raftstorage.ops.local import ClusterError
 from raftstorage.proto import admin_pb2
+from raftstorage.proto.transport.tls import TLS_VARIABLE, client_access
 
 from tests.bench.cold_servers import ColdCluster
+from tests.campaigns.grid.content import DATABASES, SITE_DATABASE
 from tests.support.polling import wait_for
 from tests.support.released import Release
 
@@ -24,16 +28,30 @@ def name_zone(i: int) -> str:
     return f"zone-{i + 1}"
 
 
+class CommandFailed(Exception):
+    pass
+
+
 class GridCluster(ColdCluster):
     """The cluster in `directory`. Set the attributes before it starts."""
 
-    def __init__(self, release: Release, directory: Path) -> None:
+    def __init__(self, release: Release, directory: Path, tls: LocalCertificates, nodes: int = len(NODES)) -> None:
         # A real site is larger than the log that its nodes keep, so a new node needs a snapshot.
-        super().__init__(len(NODES), directory, start_timeout=120, log_keep_mib=0)
+        super().__init__(nodes, directory, start_timeout=120, tls=tls.node, log_keep_mib=0)
         self.release = release
+        self.tls = tls
+        self._status_clients = {name: StatusClient([], client_access(tls.operator), name) for name in DATABASES}
         self.volumes = []
         self.arguments: list[str] = []
         self.variables: list[dict[str, str]] = [dict(release.environment) for _ in NODES]
+
+    def close(self) -> None:
+        for client in self._status_clients.values():
+            client.close()
+        super().close()
+
+    def locate(self, database: str = SITE_DATABASE) -> str:
+        return f"{self.addresses}/{database}"
 
     def python(self, i: int) -> str:
         return self.release.python
@@ -55,12 +73,13 @@ class GridCluster(ColdCluster):
         return [process.popen.pid for process in list(self._processes.values())]
 
     def run_command(self, *arguments: object, database: str = "") -> None:
-        """Run the release's `raftstorage` on this cluster, and raise RuntimeError if it fails."""
+        """Run the release's `raftstorage` on this cluster, and raise CommandFailed if it fails."""
         command = [sys.executable, "-m", "raftstorage.ops.cli", *map(str, arguments)]
-        command += ["--cluster", self.addresses + database]
-        done = subprocess.run(command, env=self.release.add_to_environment(), capture_output=True, text=True)
+        command += ["--cluster", self.locate(database) if database else self.addresses]
+        environment = self.release.add_to_environment(**{TLS_VARIABLE: str(self.tls.operator)})
+        done = subprocess.run(command, env=environment, capture_output=True, text=True)
         if done.returncode:
-            raise RuntimeError(f"raftstorage {arguments[0]} failed: {done.stderr or done.stdout}")
+            raise CommandFailed(f"raftstorage {arguments[0]} failed: {done.stderr or done.stdout}")
 
     def choose_leader(self) -> None:
         """Make node LEADER the leader."""
@@ -68,8 +87,14 @@ class GridCluster(ColdCluster):
             self.wait_until_caught_up()
             self.run_command("transfer-leader", "--to", self.node_id(LEADER))
 
+    def read_database_status(self, i: int, database: str = SITE_DATABASE) -> admin_pb2.StatusReply:
+        (status,) = self._status_clients[database].query(10, [self.address(i)])
+        if status.reply is None:
+            raise ClusterError(status.error)
+        return status.reply
+
     def read_leader_status(self) -> admin_pb2.StatusReply:
-        return self.status(self.leader(60), 10)
+        return self.read_database_status(self.leader(60))
 
     def wait_until_caught_up(self) -> None:
         """Wait until every node has applied what the leader has committed so far."""

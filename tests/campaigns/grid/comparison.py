@@ -7,15 +7,16 @@ import subprocess
 from dataclasses import asdict
 from pathlib import Path
 
-from tests.campaigns.grid.conditions import CONDITIONS, QUIET, LeaderChange
+from tests.campaigns.grid.conditions import CONDITIONS, QUIET, Fault
 from tests.campaigns.grid.fixtures import Fixtures
 from tests.campaigns.grid.operations import OPERATIONS
-from tests.campaigns.grid.results import Cell, Pair, Run
-from tests.campaigns.grid.runner import EndedTooEarly, Runner
+from tests.campaigns.grid.results import MISSED, Cell, Pair, Run
+from tests.campaigns.grid.runner import Runner
 from tests.support.released import ROOT, Release, software
 
 SIDES = "old", "new"
-#: The shares of the quiet run's time after which the leader changes. A later one applies if a run was faster.
+#: The shares of the quiet run's time after which a fault hits an operation that transfers no data. A later share
+#: applies if a run was faster.
 MIDWAY_SHARES = 0.5, 0.25, 0.1, 0
 
 
@@ -52,14 +53,15 @@ class Comparison:
 
     def _run_side(self, cell: Cell, side: str) -> Run:
         condition, operation = CONDITIONS[cell.condition], OPERATIONS[cell.operation]
-        quiet_seconds = 0.0
-        if issubclass(condition, LeaderChange):
+        size = operation.sizes[condition.is_slow]
+        delays = [0.0]
+        if issubclass(condition, Fault) and not operation.bytes_per_unit:
             quiet_seconds = getattr(self.complete_cell(cell.operation, QUIET).pairs[0], side).sending_seconds
+            delays = [share * quiet_seconds for share in MIDWAY_SHARES]
         logs = self.results / f"{cell.operation}.{cell.condition}.{side}-{len(cell.pairs) + 1}"
-        for share in MIDWAY_SHARES:
-            runner = Runner(operation(operation.sizes[condition.size_index]), condition(), share * quiet_seconds)
-            try:
-                return runner.run(self._fixtures, self._releases[side], logs)
-            except EndedTooEarly:
-                continue
-        raise RuntimeError(f"{cell.operation} always ends before the leader can be changed")
+        for delay in delays:
+            runner = Runner(operation(size), condition(), delay)
+            run = runner.run(self._fixtures, self._releases[side], self._releases["old"], logs)
+            if run.outcome != MISSED:
+                break
+        return run

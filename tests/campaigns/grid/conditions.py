@@ -5,16 +5,14 @@ from __future__ import annotations
 import os
 import threading
 import time
-from contextlib import closing, suppress
+from contextlib import suppress
 from pathlib import Path
 
 from tests.bench import cold_servers
 from tests.campaigns.grid.cluster import LEADER, NODES, name_zone
 from tests.campaigns.grid.stage import Stage
 from tests.support import throttled_volume
-from tests.support.proxy import Link, ThreadedProxy
 
-LINK_BYTES_PER_SECOND, LINK_ROUND_TRIP_SECONDS = 1_000_000, 0.03
 VOLUME_MB_PER_SECOND, VOLUME_READ_MILLISECONDS = 25, 1
 CLEANING_INTERVAL_SECONDS = 1.0
 
@@ -25,8 +23,11 @@ class Condition:
     #: The calls that the bystanders repeat, and those that they make once after the operation.
     bystander_calls: tuple[str, ...] = "read", "write"
     last_calls: tuple[str, ...] = ()
-    #: The index into an operation's `sizes`.
-    size_index = 0
+    #: Whether the operation's data passes the `Network`, and whether that is slow throughout.
+    is_routed = False
+    is_slow = False
+    #: Whether the cluster is in a rolling upgrade from the old release.
+    is_mixed = False
 
     @classmethod
     def find_skip_reason(cls) -> str:
@@ -47,7 +48,9 @@ class LiveSite(Condition):
     bystander_calls = "read", "write", "edit"
 
     def begin(self, stage: Stage) -> None:
-        self._visitors = stage.start_program("visitors", stage.cluster.addresses, *map(name_zone, NODES))
+        self._visitors = stage.start_program(
+            "visitors", stage.cluster.locate(), *map(name_zone, NODES), **stage.create_unchecked_tmpdir()
+        )
         self._visitors.read_line()
 
     def end(self, stage: Stage) -> None:
@@ -55,31 +58,7 @@ class LiveSite(Condition):
 
 
 class SlowLink(Condition):
-    size_index = 1
-
-    def configure(self, stage: Stage) -> None:
-        self._proxies: list[ThreadedProxy] = []
-        library = stage.fixtures.compile_library(Path(__file__).with_name("redirect.c"))
-
-        def slow_down(variables: dict[str, str], addresses: list[str]) -> None:
-            proxies = [stage.stack.enter_context(closing(ThreadedProxy(address))) for address in addresses]
-            pairs = (f"{proxy.target.rpartition(':')[2]}:{proxy.port}" for proxy in proxies)
-            variables.update(LD_PRELOAD=str(library), REDIRECTED_PORTS=" ".join(pairs))
-            self._proxies += proxies
-
-        stage.slow_down = slow_down
-
-    def begin(self, stage: Stage) -> None:
-        self._set_link(Link(LINK_BYTES_PER_SECOND), LINK_ROUND_TRIP_SECONDS / 2)
-
-    def end(self, stage: Stage) -> None:
-        assert any(proxy.used for proxy in self._proxies), "the operation has bypassed the slow link"
-        self._set_link(None, 0)
-
-    def _set_link(self, link: Link | None, delay_seconds: float) -> None:
-        for proxy in self._proxies:
-            proxy.link = link
-            proxy.delay_seconds = delay_seconds
+    is_routed = is_slow = True
 
 
 class SlowVolumes(Condition):
@@ -138,52 +117,105 @@ class CleanedTmpdir(Condition):
         self._has_cleaned.wait()
 
 
-class LeaderChange(Condition):
-    """An event that hits the leader midway, and causes one election."""
+class Missed(Exception):
+    """A fault has not hit the operation."""
 
-    #: Whether the client may be left without the outcome of its commit.
-    is_failure = True
+
+class Fault(Condition):
+    """An event that hits the operation midway."""
+
+    is_routed = True
+    #: The share of the operation's data that passes before the event.
+    share = 0.4
+    #: Whether a node fails, so that the client may be left without the outcome of its commit.
+    is_failure = False
 
     def __init__(self) -> None:
-        #: The period in which the leader could not run, so that its ticks were late through no fault of its own.
+        #: The elections that the event has caused.
+        self.elections = 0
+        #: The node that the event has hit.
+        self.victim = LEADER
+        #: The period in which the victim could not run, so that its ticks were late through no fault of its own.
         self.frozen_period = 0.0, 0.0
 
-    def strike(self, stage: Stage) -> None:
+    def strike(self, stage: Stage, server: int) -> None:
+        """Cause the event, or raise Missed. `server` is the node that serves the operation."""
         raise NotImplementedError
 
     def recover(self, stage: Stage) -> None:
-        """Bring the old leader back."""
+        """Bring the victim back."""
 
 
-class Handover(LeaderChange):
-    is_failure = False
-
+class Handover(Fault):
     def begin(self, stage: Stage) -> None:
         # The command is ready before the operation, because its start would take longer than some operations.
-        arguments = ["--to", stage.cluster.node_id(LEADER + 1), "--cluster", stage.cluster.addresses]
-        self._command = stage.start_program("application", "transfer-leader", *arguments, log="handover")
+        arguments = [
+            "transfer-leader",
+            "--to",
+            stage.cluster.node_id(LEADER + 1),
+            "--cluster",
+            stage.cluster.addresses,
+        ]
+        counts = stage.directory / "handover-counts"
+        self._command = stage.start_program(
+            "application", counts, *arguments, log="handover", **stage.operator_variables
+        )
         self._command.read_line()
 
-    def strike(self, stage: Stage) -> None:
+    def strike(self, stage: Stage, server: int) -> None:
         self._command.write_line()
-        self._command.wait()
+        self.elections = 1
+        if self._command.wait():
+            raise Missed("the handover has failed")
 
 
-class KilledLeader(LeaderChange):
-    def strike(self, stage: Stage) -> None:
-        stage.cluster.kill(LEADER)
+class SlowHandover(Handover):
+    is_slow = True
+    share = 0.8  # a large commit has passed its first deadline by then
+
+
+class MixedReleases(Handover):
+    """The last step of a rolling upgrade: an old leader hands over, beside old bystanders."""
+
+    is_mixed = True
+
+    def configure(self, stage: Stage) -> None:
+        stage.cluster.variables[LEADER].update(stage.old_release.environment | stage.create_unchecked_tmpdir())
+        stage.bystander_variables.update(stage.old_release.environment)
+
+
+class CutConnections(Fault):
+    def strike(self, stage: Stage, server: int) -> None:
+        stage.network.cut()
+
+
+class NodeFailure(Fault):
+    is_failure = True
+
+    def strike(self, stage: Stage, server: int) -> None:
+        self.victim = server
+        self.elections = int(server == LEADER)
+        self.fail(stage)
+
+    def fail(self, stage: Stage) -> None:
+        raise NotImplementedError
+
+
+class KilledNode(NodeFailure):
+    def fail(self, stage: Stage) -> None:
+        stage.cluster.kill(self.victim)
 
     def recover(self, stage: Stage) -> None:
-        stage.cluster.start(LEADER)
+        stage.cluster.start(self.victim)
 
 
-class FrozenLeader(LeaderChange):
-    def strike(self, stage: Stage) -> None:
+class FrozenNode(NodeFailure):
+    def fail(self, stage: Stage) -> None:
         self._frozen_at = time.monotonic()
-        stage.cluster.pause(LEADER)
+        stage.cluster.pause(self.victim)
 
     def recover(self, stage: Stage) -> None:
-        stage.cluster.resume(LEADER)
+        stage.cluster.resume(self.victim)
         self.frozen_period = self._frozen_at, time.monotonic()
 
 
@@ -194,13 +226,10 @@ CONDITIONS: dict[str, type[Condition]] = {
     "slow-link": SlowLink,
     "slow-volumes": SlowVolumes,
     "handover": Handover,
-    "kill": KilledLeader,
-    "freeze": FrozenLeader,
+    "slow-handover": SlowHandover,
+    "mixed-releases": MixedReleases,
+    "cut": CutConnections,
+    "kill": KilledNode,
+    "freeze": FrozenNode,
     "cleaned-tmpdir": CleanedTmpdir,
-}
-
-#: The cells that make no sense, with the reason.
-SKIPPED_CELLS = {
-    ("verify", "kill"): "verify reports a node that it cannot read",
-    ("verify", "freeze"): "verify reports a node that it cannot read",
 }

@@ -15,10 +15,13 @@ COUNTER_OID, FIRST_PAGE_OID = 1, 5
 MIN_PAGES = 1000
 LARGE_RECORDS = 400
 FURTHER_BLOB_BYTES = 300_000
-#: The description of an operation's transactions.
-DESCRIPTION = "operation"
-#: The database into which an import or a restore writes.
-COPY_DATABASE = "copy"
+#: The metadata of an operation's transactions.
+USER, DESCRIPTION, EXTENSION = "ada", "operation", {"request": "/edit"}
+BYSTANDER_DESCRIPTION = "bystander"
+#: The site's database, and the database into which an import, a restore or a joint commit writes.
+DATABASES = SITE_DATABASE, COPY_DATABASE = "site", "copy"
+#: The leader keeps all of such a transaction in memory, unless it is above its budget of 128 MiB.
+CONCURRENT_RECORDS, CONCURRENT_RECORD_BYTES = 8, 500_000
 
 _NUMBER_MARK = b"########"
 _SMALL_RECORD = ObjectWriter().serialize(PersistentMapping(number=_NUMBER_MARK))
@@ -55,3 +58,9 @@ def make_large_value(number: int, megabytes: int) -> bytes:
 def make_small_record(number: int) -> bytes:
     """Return a valid record. Pickling each would take longer than the commit."""
     return _SMALL_RECORD.replace(_NUMBER_MARK, b"%08d" % number)
+
+
+def make_concurrent_records(writer: int) -> list[bytes]:
+    """Return the records of one of the concurrent large commits."""
+    values = (make_bytes((writer, number), CONCURRENT_RECORD_BYTES) for number in range(CONCURRENT_RECORDS))
+    return [ObjectWriter().serialize(PersistentMapping(value=value)) for value in values]

@@ -9,10 +9,11 @@ from collections.abc import Callable
 from contextlib import closing
 from pathlib import Path
 
+from raftstorage.ops.certificates.authority import local_certificates
 from ZODB.serialize import referencesf
 
 from tests.campaigns.grid.cluster import GridCluster
-from tests.campaigns.grid.content import COPY_DATABASE
+from tests.campaigns.grid.content import DATABASES, SITE_DATABASE
 from tests.campaigns.grid.sites import Site, open_file_storage
 from tests.support.released import Release
 
@@ -22,6 +23,8 @@ class Fixtures:
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
+        directory.mkdir(parents=True, exist_ok=True)
+        self.tls = local_certificates(directory / "certificates")
 
     def _build_once(self, name: str, build: Callable[[Path], object]) -> Path:
         """Return the directory `name`. It gets that name only when it is complete."""
@@ -59,9 +62,10 @@ class Fixtures:
         source = self.build_source(site)
 
         def build(directory: Path) -> None:
-            with GridCluster(release, directory) as cluster:
-                cluster.run_command("import", source / "Data.fs", "--blob-dir", source / "blobs", "--no-verify")
-                cluster.run_command("database", "create", COPY_DATABASE)
+            with GridCluster(release, directory, self.tls) as cluster:
+                cluster.run_command("database", "create", *DATABASES)
+                files = source / "Data.fs", "--blob-dir", source / "blobs"
+                cluster.run_command("import", *files, "--no-verify", database=SITE_DATABASE)
                 cluster.wait_until_caught_up()
                 cluster.wait_until_idle()
             for log in directory.glob("*.log"):
@@ -74,8 +78,8 @@ class Fixtures:
 
         def build(directory: Path) -> None:
             shutil.copytree(self.build_cluster(release, site), directory / "cluster")
-            with GridCluster(release, directory / "cluster") as cluster:
-                cluster.run_command("backup", directory / "backup")
+            with GridCluster(release, directory / "cluster", self.tls) as cluster:
+                cluster.run_command("backup", directory / "backup", database=SITE_DATABASE)
             shutil.rmtree(directory / "cluster")
 
         return self._build_once(f"backups/{release.name}/{site.name}", build) / "backup"

@@ -37,7 +37,7 @@ def count_temporary_bytes(directory: Path, pids: Iterable[int]) -> int:
     return sum(sizes.values())
 
 
-def _list_family(pid: int) -> list[int]:
+def list_family(pid: int) -> list[int]:
     with suppress(psutil.Error):
         return [pid, *(child.pid for child in psutil.Process(pid).children(recursive=True))]
     return []
@@ -72,8 +72,8 @@ class Meter:
 
     def _run(self) -> None:
         while not self._stopped.is_set():
-            nodes = [_list_family(pid) for pid in self._list_nodes()]
-            clients = [member for pid in self._clients for member in _list_family(pid)]
+            nodes = [list_family(pid) for pid in self._list_nodes()]
+            clients = [member for pid in self._clients for member in list_family(pid)]
             next_search = time.monotonic() + CHILD_SEARCH_SECONDS
             while time.monotonic() < next_search:
                 self._sample(nodes, clients)

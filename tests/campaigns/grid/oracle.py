@@ -12,7 +12,7 @@ from ZODB.utils import u64
 from tests.campaigns.grid.content import FIRST_PAGE_OID
 from tests.campaigns.grid.sites import open_file_storage
 
-#: A tid, an oid, and a digest of the record and its blob.
+#: A tid, an oid, and a digest of the record, its blob and its transaction's metadata.
 Revision = tuple[bytes, bytes, bytes]
 
 
@@ -25,14 +25,19 @@ def require(condition: bool, fault: str) -> None:
         raise WrongData(fault)
 
 
+def describe_metadata(transaction) -> tuple[bytes, bytes, dict]:
+    return transaction.user, transaction.description, transaction.extension
+
+
 def list_revisions(storage, last_tid: bytes | None = None) -> list[Revision]:
     """Return the revisions up to `last_tid`, without those of the objects that the bystanders change."""
     revisions = []
     for transaction in storage.iterator(None, last_tid):
+        metadata = repr(describe_metadata(transaction)).encode()
         for record in transaction:
             if u64(record.oid) < FIRST_PAGE_OID:
                 continue
-            digest = hashlib.blake2b(record.data or b"", digest_size=16)
+            digest = hashlib.blake2b(metadata + (record.data or b""), digest_size=16)
             if record.data and is_blob_record(record.data):
                 digest.update(Path(storage.loadBlob(record.oid, transaction.tid)).read_bytes())
             revisions.append((transaction.tid, record.oid, digest.digest()))

@@ -8,10 +8,15 @@ from typing import NamedTuple
 MAX_STALL_CPU_MILLISECONDS = 250
 #: A measure is worse if it exceeds the old side's by this factor, and by its floor.
 WORSE_FACTOR = 1.5
+#: In a run of at least MIN_COUNTED_COMMITS commits, a count is also worse if it grows by this much per commit.
+WORSE_COUNT_PER_COMMIT, MIN_COUNTED_COMMITS = 0.5, 100
 
 #: The outcomes. ALLOWED_UNKNOWN follows a kill or a freeze, if the oracle has found all or nothing.
 OK, ALLOWED_UNKNOWN, FAILED, UNFINISHED, WRONG_DATA = "ok", "unknown", "failed", "unfinished", "wrong data"
+#: Temporary files have remained, the fault has not hit the operation, or the run or its oracle has raised.
+LEFTOVERS, MISSED, ERROR = "leftovers", "missed", "error"
 ELECTIONS, STALL_CPU = "elections", "stall CPU ms"
+COUNTS = REQUESTS, ROUND_TRIPS = "requests", "round trips"
 
 
 class Measure(NamedTuple):
@@ -23,6 +28,8 @@ class Measure(NamedTuple):
 
 MEASURES = (
     Measure("seconds", 2, 1),
+    Measure(REQUESTS, 100),
+    Measure(ROUND_TRIPS, 100),
     Measure("stall ms", 200),
     Measure("wait s", 1, 1),
     Measure("client MB", 40),
@@ -42,6 +49,10 @@ class Run:
     figures: dict[str, float] = field(default_factory=dict)
     #: How long the operation has taken from the moment at which it began to send its data.
     sending_seconds: float = 0.0
+    #: The commits that the operation's client has had acknowledged.
+    commits: int = 0
+    #: What the fault has hit.
+    hit: str = ""
 
     def list_faults(self) -> list[str]:
         """Return what makes the run bad."""
@@ -64,6 +75,8 @@ class Pair(NamedTuple):
             name: max(WORSE_FACTOR * self.old.figures[name], self.old.figures[name] + floor)
             for name, floor, _ in MEASURES
         }
+        if self.new.commits >= MIN_COUNTED_COMMITS:
+            limits |= {name: self.old.figures[name] + WORSE_COUNT_PER_COMMIT * self.new.commits for name in COUNTS}
         return [name for name, limit in limits.items() if self.new.figures[name] > limit]
 
 

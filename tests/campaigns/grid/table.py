@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+
 from tests.campaigns.grid.accepted import find_reason
 from tests.campaigns.grid.results import ELECTIONS, MEASURES, STALL_CPU, Cell, Measure
 
@@ -13,12 +15,12 @@ def _format_row(*cells: str) -> str:
 
 
 def format_heading() -> str:
-    names = ["operation", "condition", "outcome", *(column.name for column in _COLUMNS), "verdict"]
+    names = ["operation", "condition", "hit", "outcome", *(column.name for column in _COLUMNS), "verdict"]
     return _format_row(*names) + "\n" + "|---" * len(names) + "|"
 
 
 def format_skipped(operation: str, condition: str, reason: str) -> str:
-    return _format_row(operation, condition, *[""] * (1 + len(_COLUMNS)), f"skipped: {reason}")
+    return _format_row(operation, condition, *[""] * (2 + len(_COLUMNS)), f"skipped: {reason}")
 
 
 def _list_findings(cell: Cell) -> list[tuple[str, str]]:
@@ -38,7 +40,7 @@ def _describe_verdict(cell: Cell, old_version: str) -> str:
     if faults := cell.list_faults("old"):
         verdicts.append(f"old is bad: {', '.join(faults)}")
     details = dict.fromkeys(
-        run.detail.replace("|", "/")[:160] for pair in cell.pairs for run in pair if run.detail
+        " ".join(run.detail.split()).replace("|", "/")[:160] for pair in cell.pairs for run in pair if run.detail
     )
     return "; ".join([*verdicts, *details])
 
@@ -47,5 +49,11 @@ def format_cell(cell: Cell, old_version: str) -> str:
     """Return a row with the old and the new side of the first pair of runs."""
     runs = cell.pairs[0]
     outcomes = " / ".join(dict.fromkeys(run.outcome for run in runs))
-    figures = [" / ".join(f"{run.figures[name]:.{decimals}f}" for run in runs) for name, _, decimals in _COLUMNS]
-    return _format_row(cell.operation, cell.condition, outcomes, *figures, _describe_verdict(cell, old_version))
+    figures = [
+        " / ".join(f"{run.figures.get(name, math.nan):.{decimals}f}" for run in runs)
+        for name, _, decimals in _COLUMNS
+    ]
+    hits = " / ".join(dict.fromkeys(run.hit for run in runs))
+    return _format_row(
+        cell.operation, cell.condition, hits, outcomes, *figures, _describe_verdict(cell, old_version)
+    )
