@@ -90,6 +90,7 @@ EPOCHS_KEY = b"epochs"
 LEADER_ID_KEY = b"leader"
 ORPHANED_KEY = b"dropped"
 RESTORE_TID_KEY = b"restored"
+COLLECTED_TID_KEY = b"collected"
 FILLING_KEY = b"filling"
 PERIODS_KEY = b"periods"
 

@@ -22,6 +22,7 @@ from raftstorage.node.replica.state import UNRESPONSIVE_SECONDS
 from raftstorage.node.replica.transfer_policy import (
     Interval,
     Reason,
+    Transfer,
     TransferPolicy,
     Voter,
     ZoneSettings,
@@ -87,6 +88,7 @@ class TransferWatcher:
         self._note = ZoneNote(zone=zones.zone, leader_zone=zones.leader_zone)
         #: See `IntegrityNote.needed_voters`. Updated after each interval.
         self.needed_voters: tuple[int, ...] = ()
+        self._planned_transfer: asyncio.Task[None] | None = None  # the event loop has only a weak reference
         self._begin_interval(0.0)
         driver.on_role.append(self._on_role_change)
         driver.on_tick.append(self._sample)
@@ -178,8 +180,8 @@ class TransferWatcher:
             self._disk_waits.append(self._disk_wait)
         self._update_note(now)
         self.needed_voters = self._find_needed_voters()
-        if driver.role is Role.LEADER and not self._is_disk_full and (target := self._decide(now)):
-            driver.start_transfer(target)
+        if driver.role is Role.LEADER and not self._is_disk_full and (transfer := self._decide(now)):
+            self._start_transfer(transfer)
         self._begin_interval(now)
 
     def _sample_as_leader(self, now: float) -> None:
@@ -211,26 +213,35 @@ class TransferWatcher:
             pauses=self._policy.pauses.encode(now),
         )
 
+    def _start_transfer(self, transfer: Transfer) -> None:
+        if transfer.reason is Reason.ZONE:
+            self._planned_transfer = asyncio.create_task(self._transfer(transfer.target, is_planned=True))
+        else:
+            self._driver.start_transfer(transfer.target)
+
     async def _leave_full_disk(self) -> None:
-        if self._driver.role is Role.LEADER and (target := self._decide(_now())):
-            try:
-                await self._driver.transfer_leader(target)
-            except Exception as error:
-                reason = str(error) or type(error).__name__
-                log.warning("leadership transfer to node %d failed: %s", target, reason)
+        if self._driver.role is Role.LEADER and (transfer := self._decide(_now())):
+            await self._transfer(transfer.target, is_planned=False)
+
+    async def _transfer(self, target: int, *, is_planned: bool) -> None:
+        try:
+            await self._driver.transfer_leader(target, is_planned=is_planned)
+        except Exception as error:
+            reason = str(error) or type(error).__name__
+            log.warning("leadership transfer to node %d failed: %s", target, reason)
 
     @property
     def _is_disk_full(self) -> bool:
         return self._disk.gauge.measured_level is not SpaceLevel.AMPLE
 
-    def _decide(self, now: float) -> int:
-        """Return the voter to transfer leadership to, or 0."""
+    def _decide(self, now: float) -> Transfer | None:
+        """Return the transfer that is due, or None."""
         if (transfer := self._policy.decide(self._observe(), self._driver.term, now)) is None:
-            return 0
+            return None
         self._announce_pause(now)
         severity = logging.INFO if transfer.reason is Reason.ZONE else logging.WARNING
         log.log(severity, "transferring leadership to node %d because %s", transfer.target, transfer.reason.value)
-        return transfer.target
+        return transfer
 
     def _observe(self) -> Interval:
         driver = self._driver
@@ -266,7 +277,7 @@ class TransferWatcher:
 
     def _is_busy(self) -> bool:
         driver = self._driver
-        if driver.is_transferring or driver.membership.is_joint or driver.membership_index > driver.commit_index:
+        if driver.is_handing_over or driver.membership.is_joint or driver.membership_index > driver.commit_index:
             return True
         engines = driver.databases.engines.values()
         return any(engine.packs.pack_state().phase not in ("", "done") for engine in engines)

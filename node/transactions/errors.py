@@ -74,6 +74,8 @@ def _conflict_failure(conflict: Conflict, engine: Engine, size: int) -> pb.Failu
     reason = pb.READ_CONFLICT if conflict.is_read_conflict else pb.CONFLICT
     if conflict.oid:
         message = "the object's serial differs from the serial that the transaction was based on"
+    elif conflict.is_read_conflict and conflict.serial != engine.state.restore_tid:
+        message = "a pack has collected objects that this transaction could still read; run it again"
     elif conflict.is_read_conflict:
         message = "the database was restored to an earlier state after this transaction began; run it again"
     else:

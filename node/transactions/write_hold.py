@@ -6,10 +6,10 @@ precondition fails when its commit is applied.
 
 from __future__ import annotations
 
+from raftstorage.node.replica.vote_drain import DRAIN_TIMEOUT_SECONDS
+
 #: A hold ends this long after its owner's latest request, unless the owner's commit is being written to the log.
 HOLD_LEASE_SECONDS = 10.0
-#: How long transactions that voted before the hold get to finish.
-DRAIN_TIMEOUT_SECONDS = 1.0
 
 
 class WriteHold:

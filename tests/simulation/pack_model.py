@@ -40,6 +40,8 @@ class PackModel:
     pack: Pack = field(default_factory=Pack)
     packed: set[bytes] = field(default_factory=set)  # the tids of all packs
     collected: set[bytes] = field(default_factory=set)
+    #: Collected objects that a client has linked again from its memory, which nothing prevents.
+    relinked: set[bytes] = field(default_factory=set)
     subscribers: dict[str, tuple[bytes, int]] = field(default_factory=dict)  # position, and time of last progress
     missed: bytes = b""  # tid of the latest pack that did not wait for a subscriber
     packed_unsubscribed: bytes = b""  # tid of the latest pack before the first subscription
@@ -48,7 +50,7 @@ class PackModel:
     _fragments: dict[bytes, list[pb.Transaction]] = field(default_factory=dict)
 
     def run(self, entries: Iterable[Entry]) -> None:
-        """Replay `entries`. Raises Violation if a reachable object was collected."""
+        """Replay `entries`. Raises Violation if a reachable object was collected, or a reference dangles."""
         for entry in entries:
             if entry.kind is not EntryKind.COMMAND or not entry.data:
                 continue
@@ -79,6 +81,12 @@ class PackModel:
             for record in part.records:
                 records[record.oid] = None if record.no_data else (records.get(record.oid) or b"") + record.data
         plain = {oid: None if data is None else unwrap(data) for oid, data in records.items()}
+        dangling = {oid for data in plain.values() if data for oid in referenced_oids(data)} & self.collected
+        if not transaction.is_snapshot_exact:
+            self.relinked |= dangling
+        elif dangling - self.relinked:
+            oid = min(dangling - self.relinked)
+            raise Violation(f"transaction {commit.tid.hex()} refers to {oid.hex()}, which a pack has collected")
         self.truth.append(Committed(commit.tid, transaction.description, plain))
         for oid, data in plain.items():
             self.revisions.setdefault(oid, {})[commit.tid] = data

@@ -5,6 +5,7 @@ A shelf is an object that refers to a list of item objects.
 
 from __future__ import annotations
 
+import asyncio
 import random
 from collections.abc import Awaitable, Callable, Mapping
 from dataclasses import dataclass, field
@@ -64,8 +65,10 @@ class PackWorkload:
     async def run(self) -> None:
         """Pack, or change a shelf. Raises ClusterError or Refused like any transaction."""
         try:
-            if self._rng.random() < 0.15:
+            if (draw := self._rng.random()) < 0.15:
                 await self._pack()
+            elif draw < 0.3:
+                await self._link_slowly()
             else:
                 await self._change_shelves()
         except Changed:
@@ -84,6 +87,22 @@ class PackWorkload:
             leader_flow(self._client.context, Call("pack", message), LEADER_TIMEOUT_SECONDS)
         )
         self._shelves.acknowledged_packs += 1
+
+    async def _link_slowly(self) -> None:
+        """Make a new object refer to a shelf's items, which others may remove and collect in the meantime.
+
+        The transaction writes no existing object, so only the pack can make it conflict.
+        """
+        client, shelf, holder = self._client, self._rng.choice(self._shelves.oids), await self._new_oid()
+        token = self._objects.token()
+
+        def link(values: dict[bytes, Value]) -> dict[bytes, bytes | None]:
+            return {holder: b"holder %b " % token + b"".join(map(encode_reference, _items(values, shelf)))}
+
+        work = await client.build_transaction(link, [shelf])
+        work.set_snapshot(client.invalidations.last)
+        await asyncio.sleep(self._rng.choice((0.0, 0.3, 1.0)))
+        await client.commit_transaction(work, one_phase=self._rng.random() < 0.5)
 
     async def _change_shelves(self) -> None:
         rng, client = self._rng, self._client

@@ -8,6 +8,7 @@ from raftstorage.node.engine.types import ApplyResult
 from raftstorage.node.raft.types import Entry, EntryKind, NotLeader
 from raftstorage.node.replica.admission import Amount
 from raftstorage.node.replica.state import Listeners
+from raftstorage.node.replica.vote_drain import VoteDrain
 
 from tests.support.engines import MemoryEngine
 
@@ -20,12 +21,14 @@ class MockLeader(Listeners):
 
     #: While this is false, proposals raise NotLeader. No listener is notified of a change.
     leads = True
+    is_handing_over = False
 
     def __init__(self, engine: MemoryEngine | None = None) -> None:
         super().__init__()
         self.engine = engine or MemoryEngine()
         self.databases = self.engine.databases
         self.term = 1
+        self.vote_drain = VoteDrain()
         self.log: list[Entry] = []
 
     @property

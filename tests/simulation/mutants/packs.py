@@ -152,7 +152,13 @@ def forgets_a_pack_that_waits() -> AbstractContextManager[object]:
     return mock.patch.object(Packer, "resume_deferred_pack", lambda self: None)
 
 
+def commits_a_reference_to_collected_garbage() -> AbstractContextManager[object]:
+    """Refuse older snapshots only in the collecting leader's votes, and not when a commit is applied."""
+    return mock.patch.object(Packs, "_outdate_snapshots", lambda self, tid, changes: None)
+
+
 PACK_MUTANTS = [
+    commits_a_reference_to_collected_garbage,
     packs_what_a_subscriber_has_not_read,
     waits_for_no_subscriber,
     forgets_a_pack_that_waits,
