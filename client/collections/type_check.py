@@ -99,14 +99,11 @@ def find_member_class(index_set: IndexSet) -> Any:
     return classes and classes.find(*index_set.member_class.rsplit(".", 1))
 
 
-def find_new_defaults(
-    index_set: IndexSet, cls: Any, *, are_missed: bool = True, warns: bool = False
-) -> dict[str, str]:
+def find_new_defaults(index_set: IndexSet, cls: Any, *, are_missed: bool = True) -> dict[str, str]:
     """Return the indexed attributes that members may lack, and whose class default is not the index's default.
 
     The keys are those of `_stored_defaults`. With `are_missed`, a subclass's default is omitted if the index
     proves that no member lacks it, and a field with a factory is included only if an index may lack its value.
-    With `warns`, an index that cannot show whether it lacks a value is reported.
     """
     found, classes, stored = {}, [cls] if cls else [], index_set.collection._stored_defaults
     for each in classes:  # the list grows
@@ -114,7 +111,7 @@ def find_new_defaults(
         for label, index in index_set.indexes.items():
             for name, old in zip(index.attributes, index.defaults, strict=True):
                 if name in default_factories(each) and name not in stored and not hasattr(each, name):
-                    if not are_missed or _may_lack_field(index_set, label, name, each, warns=warns):
+                    if not are_missed or _may_lack_field(index_set, label, name, each):
                         found[name] = name
                     continue
                 if not hasattr(each, name) or name in stored or (default := default_of(each, name)) == old:
@@ -129,16 +126,13 @@ def find_new_defaults(
     return found
 
 
-def _may_lack_field(index_set: IndexSet, label: str, name: str, cls: Any, *, warns: bool) -> bool:
+def _may_lack_field(index_set: IndexSet, label: str, name: str, cls: Any) -> bool:
     """Return whether an index may have recorded None for a field that members get from its factory."""
     index = index_set.indexes[label]
     if index.kind in (EACH, TEXTS):  # Such an index has no entry for None, or for an empty value.
         return not _has_empty_default(cls, name)
-    if warns and index.is_ready and name != index.attributes[0] and index.kind != REQUIRED:
-        # Only reading the whole index could show None.
-        message = "the index %s on %s may miss or wrongly match members stored without %s: call rebuild() once"
-        _warn_once(message, label, index_set.member_class, name)
-    return index.kind != REQUIRED and name == index.attributes[0] and _has_default_entry(index_set, label)
+    # For a later attribute, only reading the whole index could show None.
+    return index.kind != REQUIRED and (name != index.attributes[0] or _has_default_entry(index_set, label))
 
 
 @lru_cache(1000)
@@ -159,11 +153,10 @@ def _has_default_entry(index_set: IndexSet, name: str) -> bool:
 
 def without_outdated_indexes(index_set: IndexSet) -> IndexSet:
     """Return the set with the indexes on new class defaults marked as not ready, so that queries scan."""
-    warns = not is_in_step()  # the step may be the one that calls rebuild()
-    if not (found := find_new_defaults(index_set, find_member_class(index_set), warns=warns)):
+    if not (found := find_new_defaults(index_set, find_member_class(index_set))):
         return index_set
     names = {*found.values()}
-    if warns:
+    if not is_in_step():  # the step may be the one that calls rebuild()
         _warn_once(
             f"queries of {index_set.collection!r} scan for {min(names)}, which has a new default: call rebuild()"
         )

@@ -62,10 +62,6 @@ class Evidence:
         self._cls, self._typed, self._references, self._read_members = cls, typed, references, read_members
         self._stored_types = lru_cache(None)(lambda name: _collect_types(self.stored_values(name)))
         self._is_common = lru_cache(None)(lambda name: all(name in each for each in read_members()))
-        #: For each text attribute that an update clears, the empty values that old and new members store in it.
-        self._old_empty_values: dict[str, set[Any]] = {}
-        self._new_empty_values: dict[str, set[Any]] = {}
-        self._cleared_values: dict[str, Any] = {}  # the latest results of `find_cleared_value`
 
     @cached_property
     def _sample(self) -> list[Mapping[str, Any]]:
@@ -83,43 +79,6 @@ class Evidence:
         hint = annotated_types(self._cls).get(name)
         is_text = self._is_csv and name not in self._typed and (hint is str or hint is bytes)
         return hint() if hint and is_text and is_none_only_an_argument(self._cls, name) else None
-
-    def find_cleared_value(self, name: str) -> Any:
-        """Return what an update stores for None: empty text if that is the members' only empty value.
-
-        New members take precedence, because they show what the constructor returns.
-        """
-        if (text := self.find_empty_text(name)) is None:
-            return None
-        if name not in self._old_empty_values:
-            self._old_empty_values[name] = _collect_empty_values(name, self._sample)
-            self._new_empty_values[name] = set()
-        found = self._new_empty_values[name] or self._old_empty_values[name]
-        value = self._cleared_values[name] = text if found == {text} else None
-        return value
-
-    def warn_of_cleared_values(self) -> None:
-        """Log one warning for all ambiguous cells of this load whose value the other members have decided."""
-        if not self._cleared_values:
-            return
-        stored = ", ".join(f"{value!r} in the column {name!r}" for name, value in self._cleared_values.items())
-        types = ", ".join(
-            f"{name!r}: {type(self.find_empty_text(name)).__name__}{' | None' if value is None else ''}"
-            for name, value in self._cleared_values.items()
-        )
-        log.warning(
-            "an empty cell is ambiguous for %s, so this update chose its value from the other members, and stored "
-            "%s. To get that value whatever the other members have, pass types={%s}",
-            self._cls.__name__,
-            stored,
-            types,
-        )
-
-    def record_new_member(self, given: Mapping[str, Any], stored: Mapping[str, Any]) -> None:
-        """Record what a new member stores for its empty cells, in the attributes that an update clears."""
-        for name, found in self._new_empty_values.items():
-            if given.get(name, UNKNOWN) is None:  # explicit empty text does not show what becomes of None
-                found |= _collect_empty_values(name, [stored])
 
     def find_absent(self, given: Set[str], arguments: list[str]) -> list[str]:
         """Return the attributes that a row needs, if it lacks these arguments and so skips the constructor."""
@@ -148,7 +107,7 @@ class Evidence:
             )
         else:
             is_doubtful = not is_constructed and not any(each is None for each in self.stored_values(name))
-            if is_doubtful and is_none_only_an_argument(cls, name) and name not in self._cleared_values:
+            if is_doubtful and is_none_only_an_argument(cls, name):
                 message = (
                     "%s.%s is loaded as None, which its annotation omits. Fill in the cell, add `| None`, or pass "
                     "its type in types="
@@ -207,12 +166,6 @@ def _is_declared_fully(cls: type, name: str, is_none: bool) -> bool:
     hint, is_optional = split_optional(annotated_types(cls).get(name))
     is_declared = is_annotated(cls, name) and (is_optional if is_none else not _has_untyped_items(hint))
     return is_declared or isinstance(getattr(cls, name, None), property)
-
-
-def _collect_empty_values(name: str, members: Iterable[Mapping[str, Any]]) -> set[Any]:
-    """Return the None and the empty text that members store in an attribute, or in `_name` for a property."""
-    values = (each.get(name, each.get(f"_{name}", UNKNOWN)) for each in members)
-    return {each for each in values if each is None or (type(each) in (str, bytes) and not each)}
 
 
 def _collect_types(values: Iterable[Any]) -> Types:

@@ -281,16 +281,13 @@ def test_an_argument_overrides_a_declaration_only_on_evidence(
     is_doubtful = members[0].value is not None
     with pytest.raises(InvalidFile, match="cannot store None") if is_doubtful and code == 2 else nullcontext():
         assert load(connection, members, text % code)[code].value is None
-    is_ambiguous = hint in (str, bytes) and text.startswith("code")
-    assert ["| None" in each for each in caplog.messages] == [True] * ((is_doubtful or is_ambiguous) and code == 1)
+    assert ["| None" in each for each in caplog.messages] == [True] * (is_doubtful and code == 1)
 
 
 @pytest.mark.parametrize("evidence_in", ["member", "member that the file fills", "earlier row", "later row"])
 @pytest.mark.parametrize("is_property", [False, True])
 @pytest.mark.parametrize(("hint", "empty"), [(str, None), (str, ""), (bytes, None), (bytes, b"")])
-def test_an_empty_cell_gets_what_the_constructor_stores(
-    connection, define, caplog, hint, empty, is_property, evidence_in
-):
+def test_an_empty_cell_gets_what_the_constructor_stores(connection, define, hint, empty, is_property, evidence_in):
     cls = define(f"self.code, self.value = code, value or {empty!r}", "value=None", value=hint)
     if is_property:
         cls.value = property(lambda self: self._value, lambda self, value: setattr(self, "_value", value))
@@ -299,9 +296,6 @@ def test_an_empty_cell_gets_what_the_constructor_stores(
     things = load(connection, members, "code,value\n" + rows.get(evidence_in, "1,\n2,"))
     assert things[1].value == empty
     assert "fills" in evidence_in or things[2].value == empty
-    (warning,) = caplog.messages
-    assert f"{empty!r} in the column 'value'" in warning
-    assert warning.endswith(f"types={{'value': {hint.__name__}{' | None' if empty is None else ''}}}")
 
 
 class Person(Persistent):
@@ -330,12 +324,7 @@ def test_an_update_assigns_the_columns_in_the_order_of_the_file(connection, uniq
     people.update([Person(1, "Old", "Dr"), Person(2, "Plain")])
     rows = [row.split(",")[:: 1 if is_title_first else -1] for row in ("code,title,surname", "1,,New", new_row)]
     load_csv(people, io.StringIO("\n".join(map(",".join, rows))), update=True)
-    # The new row decides the title, but may need the old label, so only the title can wait for that row.
-    is_title_postponed = unique and new_row == "3,,Other"
-    assert (people[1].title, people[1].label) == (
-        "",
-        "New" if is_title_first and not is_title_postponed else "Dr New",
-    )
+    assert (people[1].title, people[1].label) == ("", "New" if is_title_first else "Dr New")
 
 
 def test_a_new_row_takes_a_unique_value_that_a_column_after_a_cleared_cell_frees(connection):
@@ -345,19 +334,22 @@ def test_a_new_row_takes_a_unique_value_that_a_column_after_a_cleared_cell_frees
     assert [(each.note, each.label) for each in (people[1], people[2])] == [(None, "New"), (None, "Old")]
 
 
-def test_each_update_warns_once_of_all_values_that_other_members_decide(connection, caplog):
-    def clear(**options):
-        caplog.clear()
-        members = [Person(0, "A"), Person(1, "B", "Dr", "text"), Person(2, "C", "Dr", "text")]
-        people = load(connection, members, "code,title,note\n1,,\n2,,", **options)
-        assert [(people[code].title, people[code].note) for code in (1, 2)] == [("", None)] * 2
-        return caplog.messages
+@pytest.mark.parametrize(("empty", "other"), [(None, ""), ("", None)])
+def test_other_members_do_not_decide_an_empty_cell(connection, define, empty, other):
+    cls = define(f"self.code, self.value = code, value or {empty!r}", "value=None", value=str)
+    members = [cls(0), cls(1, "a")]
+    members[0].value = other
+    assert load(connection, members, "code,value\n1,")[1].value == empty
 
-    for _ in range(2):
-        (warning,) = clear()
-        assert "stored '' in the column 'title', None in the column 'note'" in warning
-        assert warning.endswith("types={'title': str, 'note': str | None}")
-    assert clear(types={"title": str, "note": str | None}) == []
+
+def test_an_empty_cell_needs_a_type_if_the_constructor_needs_a_stored_object(connection, define):
+    body = "self.code, self.owner, self.value = code, owner, value; owner.append(code)"
+    cls = define(body, "owner, value=None", value=str)
+    members = [cls(1, owner := PersistentList(), "a")]
+    with pytest.raises(InvalidFile, match="types="):
+        load(connection, members, "code,value\n1,")
+    assert load(connection, members, "code,value\n1,", types={"value": str | None})[1].value is None
+    assert owner == [1]
 
 
 @pytest.mark.parametrize(("empty", "other"), [(None, ""), ("", None)])
@@ -390,7 +382,7 @@ def test_dumped_empty_text_that_the_constructor_replaces_can_be_loaded(connectio
     assert load(connection, [cls(0)], file.getvalue(), **options)[1].value == ""
 
 
-@pytest.mark.parametrize("stored", ["value", "value or ''", "value or 'x'"])
+@pytest.mark.parametrize("stored", ["value", "value or 'x'"])
 def test_an_update_without_evidence_warns_and_names_a_remedy(connection, define, caplog, stored):
     cls = define(f"self.code, self.value = code, {stored}", "value=None", value=str)
     assert load(connection, [cls(1, "a")], "code,value\n1,")[1].value is None

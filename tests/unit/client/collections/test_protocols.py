@@ -65,9 +65,9 @@ def test_a_copy_has_its_own_members_or_raises(filled, duplicate):
             list(made)
 
 
-def test_an_empty_collection_is_true_and_warns(connection):
+def test_an_empty_collection_has_no_truth_value(connection):
     things = connection.root.things = Collection(Thing)
-    with pytest.warns(UserWarning, match="is empty, but true"):
+    with pytest.raises(TypeError, match=r"len\(\) or `is None`"):
         assert things
     assert not things.find()
 

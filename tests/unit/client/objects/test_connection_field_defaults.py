@@ -368,12 +368,9 @@ def test_an_index_that_predates_a_field_is_not_trusted(monkeypatch, caplog, decl
             connection.root.garages.add(old()).name = "g"
         value = ("a",) if declaration == {"indexes": [each("value")]} else "a"
         define(monkeypatch, value=uuid4 if varies else lambda: value)
-        with db.at(db.storage.lastTransaction()) as new:
-            if declaration == {"indexes": [("name", "value")]}:  # no lookup can find None in a later attribute
-                count_matches(new)
-            else:
-                with pytest.raises(AttributeError, match="stored without") if varies else nullcontext():
-                    assert count_matches(new) == 1
+        outcome = pytest.raises(AttributeError, match="stored without") if varies else nullcontext()
+        with db.at(db.storage.lastTransaction()) as new, outcome:
+            assert count_matches(new) == 1
         assert "call rebuild()" in caplog.text
 
 
@@ -867,7 +864,7 @@ def test_a_doubted_default_warns_after_a_migration_that_has_not_stored_it(upgrad
 
 @pytest.mark.parametrize("path", ["query", "declare", "rebuild", "step"])
 @pytest.mark.parametrize("state", ["ready", "not ready", "rebuilt"])
-def test_only_a_query_warns_that_a_ready_index_may_miss_members(upgrade, caplog, state, path):
+def test_only_a_query_warns_that_it_scans_instead_of_using_a_composite_index(upgrade, caplog, state, path):
     def query_and_rebuild(connection):
         assert connection.root.garages.find(name="g0").count() == 1
         connection.root.garages.rebuild()
@@ -885,7 +882,9 @@ def test_only_a_query_warns_that_a_ready_index_may_miss_members(upgrade, caplog,
             indexed(garages, rebuilds=path == "rebuild", **declaration)
     if path == "step":
         migrate(db, once(query_and_rebuild))
-    assert ["may miss" in each for each in caplog.messages] == [True] * ((state, path) == ("ready", "query"))
+    assert ["has a new default" in each for each in caplog.messages] == [True] * (
+        path == "query" and state != "rebuilt"
+    )
 
 
 def test_a_step_that_reads_a_field_that_no_step_stores_fails(upgrade):
