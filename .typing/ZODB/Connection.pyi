@@ -8,6 +8,7 @@ class TransactionMetaData:
     # The object layer adds these attributes.
     reads_before: bytes
     maintains_indexes: bool
+    find_class: Any
     def __init__(
         self,
         user: str | bytes = "",

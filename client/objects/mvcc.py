@@ -196,6 +196,9 @@ class Snapshot:
         """
         raise NotImplementedError
 
+    def sync_for_new_connection(self) -> None:
+        """Let the next `advance` see the acknowledged commits, although no transaction begins."""
+
     def load(self, oid: bytes) -> tuple[bytes, bytes]:
         """Return an object's record and serial.
 
@@ -269,6 +272,10 @@ class _InvalidationSnapshot(Snapshot):
     def on_unknown_changes(self) -> None:
         with self._lock:
             self._changes = None
+
+    def sync_for_new_connection(self) -> None:
+        if self.features.has_cluster:
+            self.storage.sync_for_new_connection()
 
     def advance(self, sync: bool) -> Sequence[bytes] | None:
         if sync and self.features.has_sync:

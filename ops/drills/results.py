@@ -102,7 +102,7 @@ class Limits:
 class Outcome:
     """The outcome of one drill.
 
-    `read_gaps` is measured by readers with snapshot consistency, the default for applications. `wrong_reads`
+    `read_gaps` is measured by readers with snapshot consistency. `wrong_reads`
     describes the reads that were stale or saw a state that never existed. `errors` describes what ended the drill
     early or prevented a check. `failure_code` is the command's exit status if the drill has failed.
     """

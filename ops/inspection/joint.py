@@ -6,11 +6,13 @@ a warning, and the operator decides which databases belong together.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection, Iterable, Iterator
 from itertools import takewhile
 
 from raftstorage.client.cluster import Call, Cluster
 from raftstorage.client.errors import ClusterError
+from raftstorage.client.storage.history.snapshot_reader import SnapshotReader
+from raftstorage.client.zodb import POSException
 from raftstorage.ops.connect.clusters import open_cluster
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.addresses import EMBEDDED_PREFIX, UNIX_PREFIX, join_database
@@ -49,7 +51,7 @@ def describe_split_commits(changed: Collection[Cluster], tids: Iterable[bytes], 
             continue
         try:
             with open_cluster(join_database(nodes, name), "raftstorage", cluster.wait_timeout) as other:
-                shared = None if other.cluster_id in own_ids else _find_any(other, ordered.copy(), last)
+                shared = None if other.cluster_id in own_ids else _find_split(changed, other, ordered, last)
         except ClusterError as error:
             warnings.append(f"cannot check whether the database {name} took part in these transactions: {error}")
             continue
@@ -61,15 +63,32 @@ def describe_split_commits(changed: Collection[Cluster], tids: Iterable[bytes], 
     return warnings
 
 
-def _find_any(cluster: Cluster, ascending: list[bytes], last: bytes) -> bytes | None:
-    """Return the latest of the tids that the database has. This consumes the list."""
+def _find_split(changed: Collection[Cluster], other: Cluster, ascending: list[bytes], last: bytes) -> bytes | None:
+    """Return the latest of the tids that wrote to `other`, and also to one of the `changed` databases.
+
+    A database in which a transaction has only checked its reads has that tid too, but nothing to undo.
+    """
+    for tid in _iter_shared(other, ascending.copy(), last):
+        if _has_records(other, tid) and any(_has_records(each, tid) for each in changed):
+            return tid
+    return None
+
+
+def _has_records(cluster: Cluster, tid: bytes) -> bool:
+    try:
+        return any(page.records for page in SnapshotReader(cluster, cluster.read_point()).iter_transaction(tid))
+    except POSException.POSError:  # for example after a pack
+        return True
+
+
+def _iter_shared(cluster: Cluster, ascending: list[bytes], last: bytes) -> Iterator[bytes]:
+    """Yield the tids that the database has, latest first. This consumes the list."""
     while ascending:
         page = _read_log(cluster, next_tid(ascending[-1]), last)
         listed, covered_from = {each.tid for each in page.transactions}, min(page.before, ascending[-1])
         while ascending and ascending[-1] >= covered_from:
             if (tid := ascending.pop()) in listed:
-                return tid
-    return None
+                yield tid
 
 
 def _read_log(cluster: Cluster, before: bytes, at_least: bytes) -> pb.TransactionHeads:

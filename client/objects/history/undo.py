@@ -17,7 +17,6 @@ from raftstorage.client.objects.indexes.audit import audit
 from raftstorage.client.objects.indexes.replay import INDEX_RETRY_TIMEOUT_SECONDS, StoredMember, plan_indexes
 from raftstorage.client.objects.interfaces import DatabaseContext, ObjectReader
 from raftstorage.client.objects.mvcc import Snapshot, current_serial
-from raftstorage.client.objects.records.btrees import is_tree
 from raftstorage.client.objects.records.classes import ClassResolver
 from raftstorage.client.objects.records.conflict_resolution import ConflictResolver, recomputes_entries
 from raftstorage.client.objects.records.graph import decode_record, load_record, load_record_before
@@ -28,7 +27,7 @@ from raftstorage.client.objects.records.index_state import (
     attributes_in,
     protected_memberships,
 )
-from raftstorage.client.objects.records.kinds import is_collection_record, is_index_record, is_tree_record
+from raftstorage.client.objects.records.kinds import is_collection_record, is_index_record
 from raftstorage.client.storage.blob_staging import may_have_blob
 from raftstorage.client.storage.errors import zodb_errors
 from raftstorage.client.storage.history.in_place import RESTORE_MARK, includes_restore
@@ -43,8 +42,6 @@ from raftstorage.proto.util.text import format_count
 MAX_LISTED_OBJECTS = 20
 #: The number of values to visit when searching for an object's path. It is low because this search loads objects.
 MAX_ROUTE_SEARCH_VALUES = 300
-#: A deeper tree is corrupt, and may contain a cycle.
-MAX_TREE_DEPTH = 64
 #: What a collection records about its members. An undo keeps these attributes, because later members rely on them.
 _MEMBER_FACTS = dict.fromkeys(("_stored_defaults", "_container_attributes"))
 _DECLARATION_CHANGED = (
@@ -91,6 +88,7 @@ def undo(
         recomputes, data.extension[RESTORE_MARK] = False, True
         restore_check = RestoreUndoCheck(storage, database.classes, tids)
     tid, data.maintains_indexes = None, True
+    data.find_class = database.classes.find  # see `TreeOrderCheck`
     storage.tpc_begin(data)
     try:
         for tid in tids:
@@ -103,8 +101,6 @@ def undo(
         if root_tids and load_record_before(storage, Z64, min(root_tids)) is None:
             raise POSException.UndoError("Can't undo the creation of the root object", Z64)
         tid = None
-        if snapshot.features.can_edit_pending:
-            require_ordered_trees(database, storage, data, changed)
         if restore_check is not None:
             restore_check.run()
         has_collections = snapshot.features.can_edit_pending and _involves_collections(
@@ -332,63 +328,3 @@ class RestoreUndoCheck:
             return
         self._has_undone_change |= is_undone
         self._has_kept_change |= not is_undone
-
-
-def require_ordered_trees(database: DatabaseContext, storage: Any, metadata: Any, oids: Collection[bytes]) -> None:
-    """Raise UndoError if the pending records of `oids` restore a boundary that a later key has crossed.
-
-    Deleting the first key of a leaf moves the boundary between two leaves, which an interior node stores. Undoing
-    the deletion moves the boundary back. A key that was inserted in between is then in the wrong leaf, where
-    lookups miss it, although the two transactions have no record in common.
-
-    The storage transaction `metadata` will conflict with concurrent changes of the nodes that were examined.
-    """
-
-    def load_pending(oid: bytes) -> bytes | None:
-        return decode_record(storage, storage.get_pending_record(oid, metadata))
-
-    trees = [oid for oid in oids if is_tree_record(load_pending(oid), database.classes)]
-    if not trees:
-        return
-    with database.at(storage.lastTransaction()) as view:
-
-        def load_undone(oid: bytes) -> tuple[bytes, bytes]:
-            if oid in oids and (record := load_pending(oid)):
-                return record, view.snapshot.before
-            record, serial = view.snapshot.load(oid)
-            storage.checkCurrentSerialInTransaction(oid, serial, metadata)
-            return record, serial
-
-        view.load = load_undone
-        for oid in trees:
-            # Keys whose class is missing cannot be compared, and an undo may be needed to repair a damaged tree.
-            with suppress(TypeError, ValueError, AttributeError, LookupError, POSException.StateLoadError):
-                current = _read_boundaries(view, load_record(view.snapshot, oid))
-                for pair, key in _read_boundaries(view, load_undone(oid)[0]).items():
-                    if (pair not in current or current[pair] != key) and _is_crossed(key, *map(view.get, pair)):
-                        raise POSException.UndoError(
-                            "a later transaction added a key that lookups in this BTree would no longer find. "
-                            "Undo that transaction too",
-                            oid,
-                        )
-            view.cache.incrgc()
-
-
-def _read_boundaries(view: Any, record: bytes | None) -> dict[tuple[bytes, bytes], Any]:
-    """Return the keys of an interior node, by the oids of the two children that each key separates."""
-    state = view.reader.load_state(record) if record else None
-    items = state[0] if state else ()  # children alternate with keys
-    return {(items[at - 1]._p_oid, items[at + 1]._p_oid): items[at] for at in range(1, len(items), 2)}
-
-
-def _is_crossed(boundary: Any, left: Any, right: Any) -> bool:
-    return bool(not _find_leaf(left, -1).maxKey() < boundary or _find_leaf(right, 0).minKey() < boundary)
-
-
-def _find_leaf(node: Any, position: int) -> Any:
-    """Return the first (`position` 0) or the last (-1) leaf below a node."""
-    for _ in range(MAX_TREE_DEPTH):
-        if not is_tree(node):
-            return node
-        node = node.__getstate__()[0][position]
-    raise ValueError("corrupt BTree: depth limit exceeded (possible cycle)")

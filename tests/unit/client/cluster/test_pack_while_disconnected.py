@@ -109,7 +109,9 @@ def test_an_unproven_snapshot_is_not_committed(gated_nodes, open_database, has_p
         wait_for(lambda: db.storage.cluster.invalidations.accepted == other.lastTransaction(), "the reconnection")
 
     if has_voted:
-        manager.get().join(mock.Mock(sortKey=lambda: "~ a mock that votes last", tpc_vote=pack_while_disconnected))
+        manager.get().join(
+            mock.Mock(sortKey=lambda: "z: a mock that votes last", tpc_vote=pack_while_disconnected)
+        )
     else:
         pack_while_disconnected()
     with contextlib.nullcontext() if has_proof else pytest.raises(ReadConflictError, match="was packed"):

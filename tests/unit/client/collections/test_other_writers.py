@@ -1,19 +1,25 @@
 """Indexes that other writers or a changed class have made stale are detected, and can be repaired."""
 
+import math
 from contextlib import nullcontext
+from datetime import UTC, datetime
+from enum import Enum
 
 import pytest
 import transaction
 import ZODB
 from persistent import Persistent
 from persistent.list import PersistentList
+from persistent.mapping import PersistentMapping
 from raftstorage.client import ClientStorage, ConflictError, UndoError
 from raftstorage.client import open as open_database
 from raftstorage.client.collections import Collection, each
 from raftstorage.client.collections.indexing import maintenance
+from raftstorage.client.memory.storage import MemoryStorage
 from raftstorage.client.objects.indexes.audit import IndexMismatch
 from zc.zlibstorage import ZlibStorage
 from ZODB.FileStorage import FileStorage
+from ZODB.POSException import StorageTransactionError
 
 from tests.unit.client.collections.invoices import Thing
 
@@ -30,26 +36,92 @@ def add_things(connection, cls=Thing):
 
 
 @pytest.mark.integration
-def test_changes_through_zodb_are_reported(tmp_path, caplog):
-    with open_database(f"embedded:{tmp_path}") as db:
+def test_changes_through_zodb_on_another_storage_are_reported(tmp_path):
+    path = str(tmp_path / "Data.fs")
+    with open_database(FileStorage(path)) as db:
         db.run(add_things)
         start = db.storage.lastTransaction()
-    assert not caplog.text
-    zodb, tids = ZODB.DB(ClientStorage(f"embedded:{tmp_path}")), []
+    zodb, tids = ZODB.DB(path), []
     for change in (lambda thing: setattr(thing, "size", 9), lambda thing: thing.tags.clear(), lambda thing: 0):
         with zodb.transaction() as connection:
             thing = connection.root.things[len(tids)]
             thing.note = change(thing)
         tids.append(zodb.lastTransaction())
     zodb.close()
-    assert caplog.text.count("indexes are not updated") == 1
-    with open_database(f"embedded:{tmp_path}") as db, db.transaction() as connection:
+    with open_database(FileStorage(path)) as db, db.transaction() as connection:
         things = connection.root.things
         found = [" ".join(things.check(since)) for since in (start, *tids)]
         assert [("size" in text, "tags" in text) for text in found[:2]] == [(True, True), (False, True)]
         assert found[2:] == ["", ""]
         things.rebuild()
         assert things.check(start) == []
+
+
+class Colour(Enum):
+    RED, BLUE = 1, 2
+
+
+def add_varied_things(connection):
+    names = ["size", ("due", "colour"), "friend", each("tags"), each("labels"), each("scores")]
+    things = connection.root.things = Collection(Thing, key="n", indexes=names, text=["title"])
+    values = {"size": math.nan, "due": datetime(2020, 1, 1, tzinfo=UTC), "colour": Colour.RED, "title": "old"}
+    containers = {"tags": PersistentList("a"), "labels": set("abcdefgh"), "scores": PersistentMapping(a=1)}
+    things.add(Thing(n=0, friend=Thing(n=1), **values, **containers))
+
+
+ZODB_CHANGES = {
+    "a key": (True, lambda thing: setattr(thing, "n", 5)),
+    "a deleted attribute": (True, lambda thing: delattr(thing, "size")),
+    "a date": (True, lambda thing: setattr(thing, "due", datetime(2021, 1, 1, tzinfo=UTC))),
+    "an enum": (True, lambda thing: setattr(thing, "colour", Colour.BLUE)),
+    "a reference": (True, lambda thing: setattr(thing, "friend", Thing(n=1))),
+    "text": (True, lambda thing: setattr(thing, "title", "new")),
+    "a set": (True, lambda thing: setattr(thing, "labels", {"a"})),
+    "a list's items": (True, lambda thing: thing.tags.append("b")),
+    "a mapping's keys": (True, lambda thing: thing.scores.update(b=1)),
+    "a mapping's values": (False, lambda thing: thing.scores.update(a=2)),
+    "another attribute": (False, lambda thing: setattr(thing, "note", "__indexed__")),
+    "a referenced object": (False, lambda thing: setattr(thing.friend, "n", 2)),
+    "an equal set": (False, lambda thing: setattr(thing, "labels", set("hgfedcba"))),
+}
+
+
+@pytest.mark.parametrize(
+    "open_storage",
+    [
+        lambda path: MemoryStorage(),
+        pytest.param(lambda path: ClientStorage(f"embedded:{path}"), marks=pytest.mark.integration),
+        pytest.param(lambda path: ZlibStorage(ClientStorage(f"embedded:{path}")), marks=pytest.mark.integration),
+    ],
+)
+def test_zodb_can_change_only_what_no_index_covers(tmp_path, open_storage):
+    with open_database(storage := open_storage(tmp_path)) as db:
+        db.run(add_varied_things)
+        zodb, refused = ZODB.DB(storage), {}
+        for name, (_, change) in ZODB_CHANGES.items():
+            connection = zodb.open(transaction.TransactionManager())
+            change(connection.root.things[0])
+            try:
+                commit(connection)
+                refused[name] = False
+            except StorageTransactionError as error:
+                connection.transaction_manager.abort()
+                refused[name] = "open()" in str(error)
+            connection.close()
+        assert refused == {name: is_refused for name, (is_refused, _) in ZODB_CHANGES.items()}
+
+
+def test_a_tool_can_rename_the_classes_in_a_member(connection):
+    add_varied_things(connection)
+    commit(connection)
+    oid, storage = connection.root.things[0]._p_oid, connection.db().storage
+    record, serial = connection.load(oid)
+    renamed = record.replace(b"\nThing\n", b"\nItem\n").replace(b"\nColour\n", b"\nColor\n")
+    storage.tpc_begin(metadata := ZODB.Connection.TransactionMetaData())
+    storage.store(oid, serial, renamed, "", metadata)
+    storage.tpc_vote(metadata)
+    storage.tpc_finish(metadata)
+    assert storage.load(oid)[0] == renamed != record
 
 
 def test_the_advice_after_an_untracked_change_repairs_the_query(connection):
@@ -155,6 +227,7 @@ def test_the_audit_refuses_a_raw_record_but_ignores_older_damage(connection):
     connection.abort()
     record, serial = connection.load(oid)
     storage.tpc_begin(metadata := ZODB.Connection.TransactionMetaData())
+    metadata.maintains_indexes = True
     storage.store(oid, serial, record.replace(b"old", b"new"), "", metadata)
     storage.tpc_vote(metadata)
     storage.tpc_finish(metadata)

@@ -27,20 +27,20 @@ class Opened(Exception):
 @pytest.mark.parametrize(
     ("db_address", "options", "consistency"),
     [
-        ("127.0.0.1:1,127.0.0.1:2", {}, "latest"),
+        ("127.0.0.1:1,127.0.0.1:2", {}, "default"),
         ("127.0.0.1:1,127.0.0.1:2", {"consistency": "snapshot"}, "snapshot"),
-        ("embedded:here", {}, "latest"),
-        ("raftstorage://127.0.0.1:1,127.0.0.1:2/", {}, "latest"),
+        ("embedded:here", {}, "default"),
+        ("raftstorage://127.0.0.1:1,127.0.0.1:2/", {}, "default"),
         ("raftstorage://127.0.0.1:1/?consistency=linearizable", {}, "linearizable"),
         ("raftstorage://127.0.0.1:1/?server_sync=yes", {}, "linearizable"),
         ("raftstorage+embedded:///here?consistency=snapshot", {}, "snapshot"),
     ],
 )
-def test_open_defaults_to_latest(
+def test_open_passes_the_consistency_on(
     monkeypatch: pytest.MonkeyPatch, db_address: str, options: dict[str, str], consistency: str
 ) -> None:
     def mock_init(*_: object, **options: Any) -> None:
-        raise Opened(options["consistency"])
+        raise Opened(options.get("consistency", "default"))
 
     monkeypatch.setattr(ClientStorage, "__init__", mock_init)
     with pytest.raises(Opened, match=f"^{consistency}$"):
