@@ -77,7 +77,7 @@ class TransactionSpool:
         return position
 
     def read(self, position: int, length: int) -> bytes:
-        """Read bytes that one call of `append` has written. Raises OSError on failure."""
+        """Read bytes from a single call of `append`. Raises OSError on failure."""
         extent = self._extents[bisect_right(self._extents, position, key=lambda each: each.position) - 1]
         data = os.pread(self.fileno(), length, extent.offset + position - extent.position)
         if len(data) != length:

@@ -33,6 +33,8 @@ SENDING, ACKNOWLEDGED = "sending", "acknowledged"
 UNKNOWN_OUTCOME_STATUS, WRONG_DATA_STATUS = 75, 76
 #: The Plone guide's timeouts.
 TIMEOUTS = {"wait_timeout": 5, "commit_timeout": 5}
+#: Opening is not the subject of any cell, and dozens of TLS handshakes can be slow.
+OPEN_TIMEOUT_SECONDS = 60
 #: Like Zope, the application repeats a small transaction after a conflict.
 MAX_ATTEMPTS = 4
 
@@ -63,9 +65,12 @@ def commit() -> None:
 def open_storage(database: str) -> ClientStorage:
     """Open another storage of the cluster in the command line."""
     addresses, blob_dir = sys.argv[3:5]
-    return ClientStorage(
-        f"{addresses}/{database}", blob_dir=f"{blob_dir}-{database}", warm_start=False, **TIMEOUTS
+    timeouts = TIMEOUTS | {"wait_timeout": OPEN_TIMEOUT_SECONDS}
+    storage = ClientStorage(
+        f"{addresses}/{database}", blob_dir=f"{blob_dir}-{database}", warm_start=False, **timeouts
     )
+    storage.cluster.wait_timeout = TIMEOUTS["wait_timeout"]
+    return storage
 
 
 def commit_result(connection, key: int, value: object) -> None:

@@ -451,7 +451,7 @@ class Backup(Operation):
         return LEADER  # it runs the job
 
     def count_traffic(self, stage: Stage) -> tuple[int, int]:
-        return sum(self._bucket.counts.values()), 0
+        return sum(count for name, count in self._bucket.counts.items() if name not in ("up", "down")), 0
 
     def await_further_blob(self, stage: Stage) -> None:
         tid = stage.cluster.read_leader_status().last_tid
