@@ -18,7 +18,9 @@ class Acceptance(NamedTuple):
     old_version: str = ""
 
 
-#: This includes the requests and round trips that a release adds on purpose.
+#: This includes the requests and round trips that a release adds on purpose. The only such round trip is a read
+#: barrier in each `begin()`, `db.open()` and `db.transaction()`, for the default `consistency="latest"`. It needs
+#: no entry, because a row pays it once or twice, and not for each commit.
 ACCEPTED: tuple[Acceptance, ...] = ()
 
 

@@ -382,7 +382,7 @@ class Follow(Command):
             self._wait_until(lambda: command.done() or has_caught_up())
             if command.done():
                 raise OperationFailed(f"follow has exited: {command.exception()}")
-            os.kill(self._program.pid, signal.SIGINT)
+            os.kill(self._program.pid, signal.SIGTERM)
 
     def check(self, stage: Stage) -> Effect:
         self._check_site(stage)
