@@ -20,7 +20,7 @@ class TrustMonitor:
     """Closes each connection that was opened while a CA was trusted that has since been withdrawn.
 
     Python 3.11 does not report which CA verified a certificate, so connections of the other CAs close too. They
-    are opened again at once. `current_context` returns an SSL context with the CAs that the node trusts now.
+    are opened again immediately. `current_context` returns an SSL context with the CAs that the node trusts now.
     """
 
     def __init__(self, current_context: Callable[[], ssl.SSLContext]) -> None:

@@ -45,6 +45,12 @@ def list_node_hosts(release: str, namespace: str, cluster_domain: str, fullname:
     return [*services, f"*.{fullname}-peers.{domain}", f"*.{fullname}-replicas.{domain}"]
 
 
+def list_namespaces(issued: Mapping[str, CertificateInfo]) -> set[str]:
+    """Return the namespaces whose nodes have one of these certificates. See `list_node_hosts`."""
+    hosts = (host for certificate in issued.values() for host in certificate.hosts)
+    return {found[1] for host in hosts if (found := re.match(r"\*\.[^.]+-peers\.([^.]+)\.svc\.", host))}
+
+
 def plan_certificates(
     release: str, hosts: Sequence[str], databases: Sequence[str], issued: Mapping[str, CertificateInfo]
 ) -> list[PlannedCertificate]:

@@ -28,7 +28,7 @@ from ZODB.utils import z64
 
 from tests.campaigns.nemesis.clients import Workload
 from tests.support.commits import commit
-from tests.support.helm.charts import Manifests, parse, pinned_helm, template
+from tests.support.helm.charts import PLAINTEXT, Manifests, parse, pinned_helm, template
 from tests.support.helm.pods import Pods, values
 from tests.support.membership import SECONDS, eventually
 from tests.support.proxy import ThreadedProxy
@@ -58,7 +58,7 @@ class Release:
         self._all_vote()
 
     def _rendered(self, helm: str, **counts: int) -> Manifests:
-        return parse(template(helm, values(**counts, **TICKS)))
+        return parse(template(helm, [*PLAINTEXT, *values(**counts, **TICKS)]))
 
     def _start(self, ordinals: Sequence[int], manifests: Manifests) -> None:
         """Start the pods one at a time. Some of their names resolve only after all have started."""

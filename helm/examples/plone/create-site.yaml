@@ -20,4 +20,4 @@ spec:
             - {name: ADMIN_PASSWORD, valueFrom: {secretKeyRef: {name: plone-admin, key: password}}}
           securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
           volumeMounts: [{name: tls, mountPath: /tls}, {name: data, mountPath: /data}]
-      volumes: [{name: tls, secret: {secretName: shop-tls}}, {name: data, emptyDir: {}}]
+      volumes: [{name: tls, secret: {secretName: objects-raftstorage-app-shop-tls}}, {name: data, emptyDir: {}}]

@@ -1,4 +1,4 @@
-# Two Plone pods on the database `shop`. The certificate in `shop-tls` has the role writer/shop.
+# Two Plone pods on the database `shop`. The chart generates their certificate, with the role writer/shop.
 apiVersion: apps/v1
 kind: Deployment
 metadata: {name: plone}
@@ -69,7 +69,7 @@ spec:
             - {name: data, mountPath: /data}
             - {name: tmp, mountPath: /tmp}
       volumes:
-        - {name: tls, secret: {secretName: shop-tls}}
+        - {name: tls, secret: {secretName: objects-raftstorage-app-shop-tls}}
         # Each pod has its own blob cache. Leave room beyond `blob-cache-size` for uploads and open files.
         - {name: data, emptyDir: {sizeLimit: 4Gi}}
         - {name: tmp, emptyDir: {}}

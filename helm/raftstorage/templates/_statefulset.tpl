@@ -4,6 +4,7 @@
            selector: the labels that select its pods
            identity: shell code that derives the node's options from $ordinal
            separateMachines: never schedule two of its pods on one machine
+           spreads: share a machine only if no machine with fewer of its pods exists
            updateStrategy: the type of its update strategy, by default RollingUpdate
            disposable: delete a pod's volume when the set is scaled down
      own:  values that override the chart-wide values */}}
@@ -304,6 +305,9 @@ spec:
           labelSelector:
             matchLabels:
               {{- toYaml $set.selector | nindent 14 }}
+        {{- if $set.spreads }}
+        - {{ include "raftstorage.machineSpread" (dict "matchLabels" $set.selector) | nindent 10 | trim }}
+        {{- end }}
         {{- end }}
       {{- with $own.nodeSelector | default .Values.nodeSelector }}
       nodeSelector:
@@ -350,4 +354,22 @@ spec:
 {{- $_ := set $affinity "podAntiAffinity" (set $rules "requiredDuringSchedulingIgnoredDuringExecution" $required) -}}
 {{- end -}}
 {{- toYaml $affinity -}}
+{{- end }}
+
+{{/* Renders "true" if the voters get the binding spread over machines. Before Kubernetes 1.26, that rule would also count
+     machines on which no voter may run, such as the control plane. */}}
+{{- define "raftstorage.spreadsVoters" -}}
+{{- $hasOwnRules := or .Values.separateMachines .Values.affinity .Values.topologySpreadConstraints -}}
+{{- $isWanted := or (not (hasKey .Values "spreadVoters")) .Values.spreadVoters -}}
+{{- if and $isWanted (not $hasOwnRules) (semverCompare ">=1.26-0" .Capabilities.KubeVersion.Version) }}true{{ end -}}
+{{- end }}
+
+{{/* A spread constraint for the given label selector. A machine that is merely full still counts. */}}
+{{- define "raftstorage.machineSpread" -}}
+maxSkew: 1
+topologyKey: kubernetes.io/hostname
+whenUnsatisfiable: DoNotSchedule
+nodeTaintsPolicy: Honor
+labelSelector:
+  {{- toYaml . | nindent 2 }}
 {{- end }}

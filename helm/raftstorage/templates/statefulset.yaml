@@ -34,6 +34,7 @@ fi
       "raftstorage/replicas" (toString (int .Values.replicaCount)))
     "selector" (include "raftstorage.selector" . | fromYaml)
     "separateMachines" .Values.separateMachines
+    "spreads" (include "raftstorage.spreadsVoters" .)
     "updateStrategy" .Values.updateStrategy
     "identity" (include "raftstorage.identity" .)
 )) }}

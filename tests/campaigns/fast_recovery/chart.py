@@ -5,15 +5,12 @@ The real helm renders the manual's values, and `Kubelet` runs the pods. A ZODB p
 
 from __future__ import annotations
 
-import base64
 import copy
 import re
 import shlex
 import subprocess
 from contextlib import ExitStack, closing
 from pathlib import Path
-
-import yaml
 
 from tests.campaigns.fast_recovery.systemd import SECTION
 from tests.campaigns.kubernetes import manual
@@ -56,12 +53,7 @@ class MockKubernetes(ExitStack):
         self._create_secrets(store)
 
     def _create_secrets(self, store: dict[str, str]) -> None:
-        issue = _localize(manual.block("--databases shop,rehearsal", NAMESPACE="db")).partition("|")[0]
-        printed = subprocess.run(shlex.split(issue), cwd=self._home, stdout=subprocess.PIPE, check=True).stdout
-        secrets = {
-            each["metadata"]["name"]: {key: base64.b64decode(value) for key, value in each["data"].items()}
-            for each in yaml.safe_load(printed)["items"]
-        }
+        secrets: dict[str, dict[str, bytes]] = {}
         secrets["encryption"] = {"backup.key": (self._home / "backup.key").read_bytes()}
         secrets["backup-keys"] = {key: value.encode() for key, value in store.items()}
         for name, files in secrets.items():
@@ -92,6 +84,8 @@ class MockKubernetes(ExitStack):
         old = list(self._pods.running)
         lookup = [f"foundingReplicaCount={len(old)}"] if old else []  # `helm template` cannot query Kubernetes
         self._manifests = manifests = parse(template(pinned_helm(), lookup, more=options))
+        if not old:
+            self._pods.generate_certificates(manifests)
         new = range(len(old), stateful_set(manifests)["spec"]["replicas"])
         for ordinal in new:
             self._pods.start(manifests, ordinal)

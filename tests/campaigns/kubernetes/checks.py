@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from tests.campaigns.kubernetes import (
+    access,
     alerts,
     copies,
     features,
@@ -19,6 +20,7 @@ from tests.campaigns.kubernetes import (
 #: These checks run first and alone, because they change the whole cluster, measure waits or need both cores.
 EXCLUSIVE = {
     "connect": operations.check_connect,
+    "stranger": access.check_stranger,
     "dns-cache": operations.check_dns_cache,
     "copied-namespace": copies.check_copied_namespace,
     "plone": plone.check_plone,
@@ -53,12 +55,18 @@ LANES = (
         "certificate": operations.check_certificate,
         "strategies": rollouts.check_strategies,
     },
+    {
+        "plaintext": access.check_plaintext,
+        "plaintext-single": access.check_single_plaintext_voter,
+        "omitted-values": access.check_omitted_values,
+        "renewal": access.check_renewal,
+    },
     {"shared-prometheus": alerts.check_shared_prometheus, "alerts": alerts.check_alerts},
 )
-CHECKS = EXCLUSIVE | LANES[0] | LANES[1] | LANES[2] | LANES[3]
+CHECKS = EXCLUSIVE | LANES[0] | LANES[1] | LANES[2] | LANES[3] | LANES[4]
 #: The checks that need the Plone image.
 WITH_PLONE = {"plone", "replace-release", "machines"}
 #: The checks that need the image of the previous release.
-WITH_PREVIOUS = {"upgrade", "rollouts", "shared-prometheus"}
+WITH_PREVIOUS = {"upgrade", "rollouts", "shared-prometheus", "plaintext", "plaintext-single"}
 #: The checks that need the S3 server.
 WITH_OBJECT_STORE = {"backup", "databases", "blob-store", "restore", "upgrade", "rollouts", "alerts", *WITH_PLONE}

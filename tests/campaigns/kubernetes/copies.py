@@ -8,7 +8,7 @@ from tests.campaigns.kubernetes.api import Object
 from tests.campaigns.kubernetes.machine import eventually
 from tests.campaigns.kubernetes.release import Release, report
 
-KINDS = "secret,configmap,service,statefulset,deployment,cronjob"
+KINDS = "serviceaccount,secret,configmap,service,statefulset,deployment,cronjob"
 
 
 def check_copied_namespace(objects: Release) -> None:
@@ -23,7 +23,8 @@ def check_copied_namespace(objects: Release) -> None:
             if manifest["kind"] == "Secret" or manifest["metadata"]["name"].startswith(objects.name):
                 _create_copy(staging, manifest)
         staging.sh(f"kubectl create job verify --from=cronjob/{objects.fullname}-verify")
-        for name in (*before, "job/verify"):
+        staging.sh(f"kubectl create job certs --from=cronjob/{objects.fullname}-certs")
+        for name in (*before, "job/verify", "job/certs"):
             _await_log(staging, name, "restore.from")
         staging.sh(f"kubectl set env statefulset/{objects.fullname} CHART_POD_NAMESPACE={objects.namespace}")
         staging.sh(f"kubectl delete pod {' '.join(before)}")

@@ -14,6 +14,7 @@ from tests.campaigns.kubernetes.machine import eventually
 from tests.campaigns.kubernetes.recovery import (
     JOB_RESOURCES,
     backup_values,
+    follow_options,
     recover,
     restore_job,
     use_private_ca,
@@ -66,12 +67,12 @@ def check_databases(objects: Release) -> None:
         many.sh(f"kubectl create job {job} --from=cronjob/many-raftstorage-{job}")
         log = many.job_log(job)
         assert expected in log and "blog" in log, log
-    log = many.run_pod(many.application_pod(TENANT.replace("objects", "many"), "shop-tls"))
+    log = many.run_pod(many.application_pod(TENANT.replace("objects", "many"), "many-raftstorage-app-shop-tls"))
     assert "shop" in log.splitlines(), log  # the log also has the client's warning
     default = json.loads(many.raftstorage("status --json"))["nodes"][0]["last_tid"]
     assert not re.search("[1-9a-f]", default), "the default database must still be empty"
 
-    standby.install(f"--set follow.site={many.service()}", values=values, voters=1)
+    standby.install(follow_options(many), values=values, voters=1)
     eventually(lambda: names(standby) == names(many), "the databases on the secondary site")
     standby.sh(manual.block("deploy/RELEASE", "disaster-recovery.md", RELEASE="standby").strip() + " --all")
     with standby.root(storage="blog") as root:
@@ -142,7 +143,9 @@ def check_upgrade(objects: Release) -> None:
     release.wait_ready(4)
     with release.writer(storage="shop") as writer:
         for tag in (images.PREVIOUS_TAG, ""):  # first only the chart, and then the image
-            assert "Jobs mount the nodes' private key" in release.upgrade(f"--set image.tag={tag}")
+            assert "Jobs mount the nodes' private key" in release.upgrade(
+                f"--set image.tag={tag}", reuse="--reuse-values"
+            )
             release.wait_ready(4)
             assert "committed and read back" in release.test()
     assert not writer.errors

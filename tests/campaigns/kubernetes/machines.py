@@ -12,7 +12,7 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from tests.campaigns.kubernetes import images, manual, zeo_site
+from tests.campaigns.kubernetes import binaries, images, manual, zeo_site
 from tests.campaigns.kubernetes.machine import eventually
 from tests.campaigns.kubernetes.pauses import measure_pauses
 from tests.campaigns.kubernetes.plone import (
@@ -61,17 +61,30 @@ def check_shared_machine(objects: Release) -> None:
         shared = max(machines.values(), key=list(machines.values()).count)
         eventually(lambda: shared in read_status(release), "status to report the shared machine")
         with release.writer() as writer:
+            _refuse_upgrades(release)
             release.sh(manual.span("kubectl cordon", MACHINE=shared))
             for pod in [pod for pod, machine in machines.items() if machine == shared][1:]:
                 replace_volume(release, pod)
                 release.wait_ready()
             release.sh(manual.span("kubectl uncordon", MACHINE=shared))
+            release.upgrade()
             release.upgrade(values=manual.inline_values("separateMachines: "))
             release.wait_ready()
         assert not writer.errors
         assert len(set(list_voters(release).values())) == 3
         assert shared not in read_status(release)
         release.delete_with_volumes()
+
+
+def _refuse_upgrades(release: Release) -> None:
+    """No upgrade may restart voters that could not return to their machine, even if `lookup` is empty."""
+    for options in ("", "--set separateMachines=true"):
+        assert "voters share the machine" in release.upgrade(f"--set node.cacheMib=32 {options}", fails=True)
+    check = f"{release.fullname}-check"
+    render = f"helm template {release.name} helm/raftstorage --kube-version {binaries.VERSION}"
+    release.sh(f"kubectl delete job {check}; {render} -s templates/upgrade-checks.yaml | kubectl create -f -")
+    assert release.job_result(check) != "Complete"
+    assert "spreadVoters=false" in release.sh(f"kubectl logs job/{check}; kubectl delete job {check}")
 
 
 class SiteLife:
@@ -83,7 +96,7 @@ class SiteLife:
         self._url = f"{service_url(NAMESPACE)}/{zeo_site.SITE_ID}"
         self._site = Site(self._url)
         self._uploads = self.release.directory / "uploads"
-        name_old, self._install = manual.block("backup.to=,").splitlines()
+        name_old, self._install = manual.block("backup.to=,pack").splitlines()
         self._name_old = re.sub(r"(Data\.fs|blobs)\b", rf"{zeo_site.DIRECTORY}/\1", name_old)
 
     def install(self) -> None:
@@ -91,7 +104,7 @@ class SiteLife:
         self._uploads.mkdir()
         zeo_site.start(self.release)
         self.release.sh(self._install)
-        self.release.sh("raftstorage certs issue checks --role writer")  # for the measurements
+        self.release.sh(manual.block("go-template"))
 
     def rehearse(self) -> None:
         self._upload(zeo_site.connect(self.release))

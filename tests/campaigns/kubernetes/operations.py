@@ -9,6 +9,8 @@ from collections import Counter
 from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import ExitStack
 
+import yaml
+
 from tests.campaigns.kubernetes import manual
 from tests.campaigns.kubernetes.images import NAME as IMAGE
 from tests.campaigns.kubernetes.machine import eventually, resolve
@@ -22,8 +24,8 @@ THREE_VOTERS = ["voter"] * 3
 def check_connect(objects: Release) -> None:
     """The commands and the code in the release notes work, and so does every short service name."""
     notes = objects.sh(manual.span("helm get notes"))
-    assert "private key" not in notes, "with the manual's recipe, no Job mounts the nodes' key"
-    commands, code = map(textwrap.dedent, re.findall(r"(?:^    .*\n+)+", notes, re.MULTILINE)[:2])
+    assert "private key" not in notes, "no Job mounts the nodes' key"
+    commands, code, mount, laptop = map(textwrap.dedent, re.findall(r"(?:^    .*\n+)+", notes, re.MULTILINE)[:4])
     output = objects.sh(commands)
     assert "committed and read back" in output and "healthy" in output, output
     script = f"""{code}
@@ -33,8 +35,13 @@ for suffix in ("", "-write", "-read"):
         connection.root()["greeting"] = connection.root()["greeting"]
 print(db.open().root()["greeting"])
 """
-    objects.renew_certificates("--databases 1")
-    assert "hello" in objects.run_pod(objects.application_pod(script, "1-writer-tls"))
+    (volume,) = yaml.safe_load(mount)["volumes"]
+    assert "hello" in objects.run_pod(objects.application_pod(script, volume["secret"]["secretName"]))
+    *copy, forward = laptop.strip().splitlines()
+    objects.sh("\n".join(["mkdir -p laptop; cd laptop", *copy]))
+    with objects.forward_port(forward):
+        shell = "raftstorage shell localhost:7441 --tls laptop/certs/app --command 'print(root.greeting)'"
+        assert "hello" in objects.sh(shell)
 
 
 def check_dns_cache(objects: Release) -> None:
@@ -113,7 +120,7 @@ def check_scale(objects: Release) -> None:
         assert objects.roles() == THREE_VOTERS
         objects.sh(f"{delete_claims}; {scale}=5")
         objects.wait_ready(5)
-        shrink = "helm upgrade objects helm/raftstorage --reuse-values --set replicaCount=3"
+        shrink = "helm upgrade objects helm/raftstorage --reset-then-reuse-values --set replicaCount=3"
         assert 'conflict with "kubectl" with subresource "scale"' in objects.sh(shrink, fails=True)
         objects.sh(f"{shrink} {manual.span('--force-conflicts')}")
         objects.wait_ready(3)
@@ -163,6 +170,12 @@ def check_resize(objects: Release) -> None:
 def check_drill(objects: Release) -> None:
     """`kill-leader` really crashes every voter, and `lose-disk` replaces a volume."""
     objects.upgrade(f"--set {manual.span('drill.enabled')}")
+    # The kubelet delays every restart but a pod's first, and the drill then replaces the pod with its `lastState`.
+    for name, pod in objects.pods().items():
+        if restarts := pod["status"]["containerStatuses"][0]["restartCount"]:
+            report(f"replacing {name}, which an earlier check has left with {restarts} restarts")
+            objects.recreate_pod(name)
+            objects.wait_ready()
     objects.sh(manual.block("kubectl create job drill"))
     log = objects.job_log("drill")
     for line in re.findall(r"^kill-leader \d.*", log, re.MULTILINE):
@@ -199,7 +212,7 @@ def check_certificate(objects: Release) -> None:
 
 
 def check_reinstall(objects: Release) -> None:
-    """Install without TLS as the manual does, with Helm 3. The data survives a stop and an uninstall."""
+    """Install as the manual does, with Helm 3. The data and the certificates survive an uninstall."""
     plain = Release(objects.machine, "plain")
 
     def sh(commands: str) -> str:
@@ -209,9 +222,11 @@ def check_reinstall(objects: Release) -> None:
     assert "the database is still empty" in sh(f"{install} {SMALL}; {test}")
     shell = "kubectl exec objects-raftstorage-0 -- raftstorage shell localhost:7441 --command"
     sh(f"{shell} 'root.answer = 42; transaction.commit()'")
+    certificate = plain.fetch_tls()
     sh(f"{manual.span('helm uninstall')}; {manual.span('kubectl delete pod objects')}")
     eventually(lambda: not plain.pods(), "all pods to terminate")
     assert not plain.sh("kubectl get all -l app.kubernetes.io/instance=plain -o name")
     sh(f"{install} {SMALL}")
-    assert "42" in sh(f"{shell} 'print(root.answer)'")
+    with plain.root(tls=certificate) as root:
+        assert root["answer"] == 42
     plain.uninstall()

@@ -29,9 +29,9 @@ APPLICATION = """
 import subprocess, sys, ZODB
 from raftstorage.client import ClientStorage
 
-db = ZODB.DB(ClientStorage(sys.argv[1] + "/shop", tls="certs/shop"))
+db = ZODB.DB(ClientStorage(sys.argv[1] + "/shop", tls="certs/app"))
 for node in ("1", "2", "3"):
-    transfer = ["raftstorage", "transfer-leader", sys.argv[1], "--to", node, "--tls", "certs/operator"]
+    transfer = ["raftstorage", "transfer-leader", sys.argv[1], "--to", node, "--tls", "certs/admin"]
     # On a busy machine, an election can depose the leader to which the command has sent its request.
     assert any(subprocess.run(transfer).returncode == 0 for _ in range(3))
     with db.transaction() as connection:
@@ -43,14 +43,14 @@ db.close()
 def check_outside(objects: Release) -> None:
     """An application commits with TLS through a NodePort service, and through the manual's port forward."""
     release = Release(objects.machine, "exposed")
-    release.issue_certificate(f"--host {EXTERNAL}")
-    release.install("--set service.type=NodePort --set 'databases={shop}'")
+    release.install(f"--set service.type=NodePort,tls.extraHosts[0]={EXTERNAL} --set 'databases={{shop}}'")
+    laptop = release.copy_secrets().parent
     release.sh(NETWORK)
     pod_ip = release.pods()["exposed-raftstorage-0"]["status"]["podIP"]
     release.sh(f"{ENTER} getent hosts {release.host('exposed-raftstorage-0')}", fails=True)
     release.sh(f"{ENTER} ip route get {pod_ip}", fails=True)
 
-    application = f"{ENTER} {shlex.join([sys.executable, '-c', APPLICATION])}"
+    application = f"env -C {laptop} {ENTER} {shlex.join([sys.executable, '-c', APPLICATION])}"
     (port,) = release.api.call("GET", f"{NAMESPACE}/services/exposed-raftstorage-write")["spec"]["ports"]
     release.sh(f"{application} {EXTERNAL}:{port['nodePort']}")
     forward = manual.span("kubectl port-forward").replace("objects", "exposed")

@@ -28,7 +28,7 @@ def measure_pauses(release: Release) -> Iterator[None]:
     """Use the default database during the `with` block, and until the backup has the commits made in it."""
     opens: list[float] = []  # the duration of each
     advances: dict[bytes, float] = {}  # when each position of the backup was first seen
-    catalog = Catalog(release.service(), client_access(release.directory / "certs/reader"))
+    catalog = Catalog(release.service(), client_access(release.fetch_tls()))
 
     def open_database() -> None:
         began = time.monotonic()

@@ -9,7 +9,7 @@ from datetime import UTC, datetime
 
 import pytest
 import yaml
-from raftstorage.client import ClientDisconnected
+from raftstorage.client import AccessDenied, ClientDisconnected
 from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.proto.transport.tls import client_access
 
@@ -82,7 +82,7 @@ def wait_for_backup(release: Release) -> None:
     """Wait until the release's backup has the latest transaction of every database."""
 
     def is_saved() -> bool:
-        databases = Catalog(release.service(), client_access(release.directory / "certs/reader")).list().databases
+        databases = Catalog(release.service(), client_access(release.fetch_tls())).list().databases
         return all(any(copy.tid == each.last_tid for copy in each.copies) for each in databases)
 
     eventually(is_saved, f"the backup of {release.name}")
@@ -185,7 +185,7 @@ def check_backup(objects: Release) -> None:
     assert objects.job_result("backup-now") == "DeadlineExceeded"
     objects.sh("kubectl delete job backup-now")
     objects.raftstorage("unsubscribe s3://backups/objects")
-    objects.upgrade("--set backup.to= --set pack.days=0")
+    objects.upgrade(f"{manual.span('backup.to=,backup.expected')} --set pack.days=0")
 
 
 def check_backup_volume(objects: Release) -> None:
@@ -219,13 +219,23 @@ def check_backup_volume(objects: Release) -> None:
     release.uninstall()
 
 
+def follow_options(primary: Release) -> str:
+    """Copy the primary's Secret as the manual does, and return Helm's options for a secondary site."""
+    copy = manual.block("generic primary-tls").replace("primary", f"primary-{primary.name}")
+    primary.sh(f"cd {primary.copy_secrets().parent}; {copy}")
+    site = manual.span("--set follow.site", "disaster-recovery.md").replace("HOST:PORT", primary.service())
+    secret = manual.span("follow.tlsSecretName=").replace("primary", f"primary-{primary.name}")
+    return f"{site} --set {secret}"
+
+
 def check_second_site(objects: Release) -> None:
-    """A secondary site passes `helm test`, and takes over from its primary while an application commits."""
+    """A secondary site with its own CA passes `helm test`, and takes over while an application commits."""
     primary, secondary = Release(objects.machine, "east"), Release(objects.machine, "west")
     primary.install(voters=1)
-    with primary.writer(other_site=secondary.service()) as writer:
-        follow = manual.span("--set follow.site", "disaster-recovery.md")
-        secondary.install(follow.replace("HOST:PORT", primary.service()), voters=1)
+    secondary.install(follow_options(primary), voters=1)
+    with pytest.raises(AccessDenied):
+        secondary.open(tls=primary.fetch_tls())
+    with primary.writer(other_site=secondary.service(), other_site_tls=secondary.fetch_tls()) as writer:
         eventually(lambda: "secondary" in secondary.raftstorage("status"), "replication")
         assert "nothing was committed" in secondary.test()
         secondary.sh(manual.block("deploy/RELEASE", "disaster-recovery.md", RELEASE="west"))

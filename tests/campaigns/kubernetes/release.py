@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import json
 import os
 import re
@@ -14,6 +15,7 @@ import urllib.parse
 import urllib.request
 from collections.abc import Iterator
 from contextlib import contextmanager
+from pathlib import Path
 from typing import Any
 
 import ZODB
@@ -28,6 +30,7 @@ from tests.campaigns.kubernetes.writer import Writer
 NAMESPACE = "/api/v1/namespaces/default"
 #: Lets all pods fit on a machine with two cores.
 SMALL = "--set resources.requests.cpu=50m"
+REUSE = "--reset-then-reuse-values"
 _CERTIFICATES_LOCK = threading.Lock()
 
 
@@ -98,15 +101,30 @@ class Release:
             process.wait()
 
     def install(self, options: str = "", *, values: Object | None = None, voters: int = 3) -> None:
-        """Issue a certificate with the manual's commands, and install the release with TLS."""
-        self.issue_certificate()
-        tls = manual.span("--set tls.secretName").replace("objects", self.name)
-        options = f"{SMALL} {tls} --set replicaCount={voters} {options}"
+        """Install the release with the chart's default certificates."""
+        options = f"{SMALL} --set replicaCount={voters} {options}"
         self.sh(f"helm install {self.name} helm/raftstorage {options} -f -", stdin=json.dumps(values or {}))
         self.wait_ready(voters)
 
+    def copy_secrets(self) -> Path:
+        """Run the manual's commands in a directory of this release, and return the new directory `certs`."""
+        commands = manual.block("go-template").replace("objects", self.name)
+        self.sh(f"mkdir -p laptop-{self.name}; cd laptop-{self.name}; {commands}")
+        return self.directory / f"laptop-{self.name}" / "certs"
+
+    def fetch_tls(self, name: str = "app") -> str:
+        """Return a TLS directory with the certificate `app` or `admin`, or else with the user's own."""
+        if self.api.status("GET", f"{self._path}/secrets/{self.name}-tls") == 200:
+            return str(self.directory / "certs" / "operator")
+        directory = self.directory / f"tls-{secrets.token_hex(4)}"
+        directory.mkdir()
+        secret = self.api.call("GET", f"{self._path}/secrets/{self.fullname}-{name}-tls")
+        for file, text in secret["data"].items():
+            (directory / file).write_bytes(base64.b64decode(text))
+        return str(directory)
+
     def issue_certificate(self, options: str = "") -> None:
-        """Create the secret of the nodes, unless an earlier release of this name has left it."""
+        """Create the nodes' secret for `tls.secretName`, unless an earlier release of this name has left it."""
         if self.api.status("GET", f"{self._path}/secrets/{self.name}-tls") == 404:
             self.renew_certificates(options)
 
@@ -116,9 +134,11 @@ class Release:
         with _CERTIFICATES_LOCK:
             self.sh(command.replace(" | ", f" {options} | "))
 
-    def upgrade(self, options: str = "", *, values: Object | None = None) -> str:
-        command = f"helm upgrade {self.name} helm/raftstorage --reuse-values {options} -f -"
-        return self.sh(command, stdin=json.dumps(values or {}))
+    def upgrade(
+        self, options: str = "", *, values: Object | None = None, reuse: str = REUSE, fails: bool = False
+    ) -> str:
+        command = f"helm upgrade {self.name} helm/raftstorage {reuse} {options} -f -"
+        return self.sh(command, stdin=json.dumps(values or {}), fails=fails)
 
     def uninstall(self) -> None:
         self.sh(f"helm uninstall {self.name} --ignore-not-found")
@@ -258,9 +278,9 @@ class Release:
 
     def open(self, addresses: str = "", **options: Any) -> ZODB.DB:
         """Open the database from this process, with a writer's certificate for all databases."""
-        return ZODB.DB(
-            ClientStorage(addresses or self.service(), tls=str(self.directory / "certs/checks"), **options)
-        )
+        if "tls" not in options:
+            options["tls"] = self.fetch_tls()
+        return ZODB.DB(ClientStorage(addresses or self.service(), **options))
 
     @contextmanager
     def root(self, **options: Any) -> Iterator[Any]:

@@ -31,6 +31,7 @@ def check_strategies(objects: Release) -> None:
     release = Release(objects.machine, "unscheduled")
     values = {
         "nodeSelector": {"machine": "none"},
+        "tls": {"secretName": "unused"},
         "backup": backup_values("unscheduled", follow=True),
         "blobStore": {"url": "s3://blobs"},
         "follow": {"site": "primary:7441"},
@@ -132,7 +133,7 @@ class Rollouts:
         with self._committing():
             release.sh(f"kubectl taint node {machine} reserved:NoSchedule")
             release.recreate_pod(self._first)
-            status = f"raftstorage status --cluster {release.service()} --tls certs/operator || true"
+            status = f"raftstorage status --cluster {release.service()} --tls {release.fetch_tls()} || true"
             report(shown := release.sh(status))
             assert shown.startswith("degraded") and "check its pod" in shown and "DNS" not in shown
             release.sh("\n".join(repair))
@@ -176,7 +177,7 @@ class Rollouts:
             root[os.urandom(8).hex()] = Blob(os.urandom(BLOB_BYTES))
         eventually(lambda: release.metric(pod, OFFLOADED_BYTES) >= expected, "the offloader")
         # Compare with a fixed tid, because the backup never has the latest commit of a running writer.
-        catalog = Catalog(release.service(), client_access(release.directory / "certs/reader"))
+        catalog = Catalog(release.service(), client_access(release.fetch_tls()))
         tid = catalog.list().databases[0].last_tid
         eventually(lambda: any(each.tid >= tid for each in catalog.list().databases[0].copies), "the backup")
 

@@ -49,11 +49,9 @@ def run_lane(objects: Release, names: Iterable[str]) -> bool:
 
 
 def install(objects: Release) -> None:
-    """Enforce Pod Security `restricted`, and install the manual's release with TLS."""
+    """Enforce Pod Security `restricted`, and install the manual's release with its defaults."""
     objects.prepare_namespace()
     assert "violates PodSecurity" in objects.sh(f"kubectl run unconfined --image {IMAGE}", fails=True)
-    objects.issue_certificate()
-    objects.sh("raftstorage certs issue checks --role writer")
     objects.sh(f"{manual.span('backup keygen')}; {manual.span('secret generic encryption')}")
     objects.install()
     with objects.root() as root:

@@ -19,10 +19,11 @@ from urllib.parse import parse_qs, urlsplit
 Object = dict[str, Any]
 
 KINDS = {
-    "v1": ("ConfigMap", "PersistentVolumeClaim", "Pod", "Secret", "Service"),
+    "v1": ("ConfigMap", "PersistentVolumeClaim", "Pod", "Secret", "Service", "ServiceAccount"),
     "apps/v1": ("StatefulSet",),
     "batch/v1": ("CronJob", "Job"),
     "policy/v1": ("PodDisruptionBudget",),
+    "rbac.authorization.k8s.io/v1": ("Role", "RoleBinding"),
 }
 NOT_FOUND = 404, {"kind": "Status", "apiVersion": "v1", "status": "Failure", "reason": "NotFound", "code": 404}
 INVALID = 422, {"kind": "Status", "apiVersion": "v1", "status": "Failure", "reason": "Invalid", "code": 422}

@@ -79,12 +79,12 @@ REFUSED: list[tuple[str, str]] = [
     ("fullnameOverride=Not_A_Name", "fullnameOverride"),
     ("tls.secretName=Not_A_Name", "secretName"),
     ("tls.secretName=a,tls.issuer.name=b", "tls.issuer.name"),
-    ("tls.tokensSecretName=a", "tls.secretName or"),
+    ("tls.tokensSecretName=a,tls.generate=false,insecure=true", "need TLS"),
     ("tls.operatorSecretName=a", "tls.secretName or"),
     ("tls.operatorSecretName=a,tls.issuer.name=b", "creates the operator and reader certificates"),
     ("tls.certificate=a", "certificate"),
     ("tls.authoritiesConfigMapName=a", "tls.secretName or"),
-    ("ports.grpc=9441", "are the same: [9441 9441]"),
+    ("ports.grpc=9441", "are the same: [9441 9441 8441]"),
     ("ports.health=7441,tls.secretName=a", "are the same: [7441 9441 7441]"),
     ("drill.enabled=true,drill.name=lost-standby", "readReplicas.count is 0"),
     ("drill.enabled=true,replicaCount=1", "replicaCount is 1"),
@@ -232,7 +232,7 @@ def test_an_image_can_be_pinned_by_its_digest(helm: str, sets: list[str], image:
     digest = "sha256:" + "ab" * 32
     manifests = parse(template(helm, [f"image.{each}".replace("DIGEST", digest) for each in sets]))
     pods = pods_of(manifests).values()
-    assert len(pods) == 4
+    assert len(pods) == 7
     assert {pod["spec"]["containers"][0]["image"] for pod in pods} == {image.replace("DIGEST", digest)}
 
 
@@ -421,20 +421,20 @@ def test_hook_jobs_remove_surplus_members(helm: str) -> None:
 
 def test_every_revision_has_a_rollback_job(rendered: tuple[list[str], Manifests]) -> None:
     sets, manifests = rendered
-    names = [re.sub(r"(?<=-restore)-[0-9a-f]{8}$", "", name) for kind, name in manifests if kind == "Job"]
+    names = [re.sub(r"-[0-9a-f]{8}$|-first$", "", name) for kind, name in manifests if kind == "Job"]
     jobs = {name.rpartition("-")[2] for name in names}
     shrinks = {"shrink"} if any("shrinkFrom" in each for each in sets) else set()
     creates = {"databases"} if any(each.startswith("databases=") for each in sets) else set()
     if any(each.startswith("restore.from=") for each in sets):
         creates = {"restore"}  # that Job also creates the databases
-    assert jobs == shrinks | creates | {"rollback"}
+    assert jobs - {"certs", "check"} == shrinks | creates | {"rollback"}
 
 
 @pytest.mark.parametrize(("exit_code", "status"), [(0, 0), (1, 1), (3, 0)])
 def test_rollback_needs_no_leader_if_no_member_is_removed(
     helm: str, tmp_path: Path, exit_code: int, status: int
 ) -> None:
-    (container,) = one(parse(template(helm, [])), "Job")["spec"]["template"]["spec"]["containers"]
+    (container,) = pods_of(parse(template(helm, [])))["Job", "demo-raftstorage-rollback"]["spec"]["containers"]
     fake = tmp_path / "raftstorage"
     fake.write_text(f"#!/bin/sh\nprintf '%s\\n' \"$@\"\nexit {exit_code}\n")
     fake.chmod(0o755)
@@ -457,8 +457,8 @@ def test_pods_are_confined_and_probed(rendered: tuple[list[str], Manifests]) -> 
     }
     for (_, name), made in pods_of(manifests).items():
         each = made["spec"]
-        assert each["automountServiceAccountToken"] is name.endswith("-drill"), (
-            "only the drill needs a service account token"
+        assert each["automountServiceAccountToken"] is (name.endswith("-drill") or "-certs" in name), (
+            "only the drill and the certificates' Jobs need a service account token"
         )
         assert each["securityContext"]["seccompProfile"] == {"type": "RuntimeDefault"}
         has = {field: value for field, value in each["securityContext"].items() if field in user}
@@ -501,11 +501,17 @@ def test_nodes_and_jobs_mount_the_configured_secrets(rendered: tuple[list[str], 
     if "tls.issuer.name" in given:
         owners = ["peer", "operator", *["reader"] * ("backup.to" in given)]
         assert issued == {f"{name}-{owner}": f"{name}-{owner}-tls" for owner in owners}
+    elif "tls.secretName" not in given and "tls.generate" not in given:
+        generated = {"peer": "node", "operator": "admin", "reader": "backup"}
+        issued = {f"{name}-{role}": f"{name}-{secret}-tls" for role, secret in generated.items()}
     own = issued.get(f"{name}-peer") or given.get("tls.secretName")
     operators = issued.get(f"{name}-operator") or given.get("tls.operatorSecretName", own)
     readers = issued.get(f"{name}-reader") or given.get("tls.readerSecretName", operators)
     for (kind, workload), made in pods_of(manifests).items():
         pod = made["spec"]
+        if workload.startswith(f"{name}-certs"):
+            assert not mounted(pod), "it would wait for the secrets that it creates"
+            continue
         if workload.startswith(f"{name}-restore"):  # its first container restores, and the others only need TLS
             first, *others = *pod.get("initContainers", []), *pod["containers"]
             assert all(mounted(pod | {"containers": [each]}) == {"/tls": operators} for each in others)
@@ -617,7 +623,7 @@ def test_notes_explain_how_to_connect(helm: str, tmp_path: Path) -> None:
     (chart / "templates" / "notes.yaml").write_text('notes: {{ tpl (.Files.Get "notes") . | toJson }}')
     done = run(helm, "template", "demo", str(chart), "-n", "db", "--show-only", "templates/notes.yaml")
     assert done.returncode == 0, done.stderr
-    addresses = re.search(r'ClientStorage\("([^"]+)"\)', yaml.safe_load(done.stdout)["notes"])
+    addresses = re.search(r'ClientStorage\("([^"]+)", tls="/tls"\)', yaml.safe_load(done.stdout)["notes"])
     assert addresses
     args = node_arguments(helm, tmp_path, [], 0)
     members = [word.split("=")[2] for word in args if word.startswith("--member=")]

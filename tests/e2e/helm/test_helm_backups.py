@@ -15,7 +15,7 @@ import yaml
 from raftstorage.proto import SOFTWARE_VERSION
 
 from tests.support import network
-from tests.support.helm.charts import CHART, one, parse, pods_of, template
+from tests.support.helm.charts import CHART, PLAINTEXT, one, parse, pods_of, template
 from tests.support.helm.kubelet import Kubelet
 from tests.support.helm.pods import NAME, Pods, command, task_pod
 from tests.support.membership import SECONDS
@@ -50,7 +50,7 @@ def test_restore_job_gets_a_temporary_volume_of_node_size(helm: str) -> None:
             scratch_volumes.append(("", scratch["emptyDir"]["sizeLimit"]))
     assert scratch_volumes == [("fast", "50Gi"), ("slow", "9Gi"), ("", "50Gi")]
     never = parse(template(helm, [*sets, "backup.trial.schedule=", "verify.schedule="]))
-    assert [name for kind, name in never if kind == "CronJob"] == [f"{NAME}-backup"]
+    assert [name for kind, name in never if kind == "CronJob"] == [f"{NAME}-backup", f"{NAME}-certs"]
 
 
 def test_scheduled_jobs_have_a_deadline(helm):
@@ -186,7 +186,7 @@ def test_backup_to_a_bucket_uses_the_keys_from_a_secret(helm: str, tmp_path: Pat
         keys.mkdir(parents=True)
         for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"):
             (keys / name).write_text("word")
-        values = ["replicaCount=1", "backup.to=s3://ours/objects", "backup.secretName=keys"]
+        values = [*PLAINTEXT, "replicaCount=1", "backup.to=s3://ours/objects", "backup.secretName=keys"]
         values += [f"backup.env.AWS_ENDPOINT_URL={store.url}", "backup.serviceAccount.annotations.role=writes"]
         manifests = parse(template(helm, values))
         account = one(manifests, "ServiceAccount")["metadata"]

@@ -33,13 +33,24 @@ def render(helm: str, sets: list[str], **values: Any) -> Manifests:
     ids=["default", "node affinity", "anti-affinity"],
 )
 def test_separate_machines_adds_one_rule_to_the_voters_alone(helm: str, affinity: dict[str, Any]) -> None:
-    expected = render(helm, ["readReplicas.count=1"], affinity=affinity)
+    expected = render(helm, ["readReplicas.count=1", "spreadVoters=false"], affinity=affinity)
     voters = stateful_set(expected)["spec"]
     rules = voters["template"]["spec"]["affinity"]
     assert rules == affinity or (not affinity and REQUIRED not in rules["podAntiAffinity"])
     apart = {"topologyKey": "kubernetes.io/hostname", "labelSelector": voters["selector"]}
     rules.setdefault("podAntiAffinity", {}).setdefault(REQUIRED, []).append(apart)
-    assert render(helm, ["readReplicas.count=1", "separateMachines=true"], affinity=affinity) == expected
+    found = render(helm, ["readReplicas.count=1", "separateMachines=true"], affinity=affinity)
+    for replicas in (False, True):
+        assert stateful_set(found, replicas=replicas) == stateful_set(expected, replicas=replicas)
+
+
+@pytest.mark.parametrize(("version", "is_bound"), [("1.25", False), ("1.26", True)])
+def test_by_default_only_voters_must_spread_over_machines(helm: str, version: str, is_bound: bool) -> None:
+    manifests = parse(template(helm, ["readReplicas.count=1"], version=version))
+    for replicas in (False, True):
+        rules = stateful_set(manifests, replicas=replicas)["spec"]["template"]["spec"]["topologySpreadConstraints"]
+        binding = [rule["topologyKey"] for rule in rules if rule["whenUnsatisfiable"] == "DoNotSchedule"]
+        assert binding == ["kubernetes.io/hostname"] * (is_bound and not replicas)
 
 
 def test_a_node_learns_its_machine_from_a_variable_because_older_images_reject_the_flag(helm: str) -> None:

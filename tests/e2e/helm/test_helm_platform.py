@@ -38,7 +38,11 @@ def test_the_probes_are_admitted_from_the_address_of_ambient_mode(helm: str, set
 @pytest.mark.parametrize("change", ["databases={shop,blog}", "quotas.shop=2Gi"])
 def test_a_database_or_quota_changes_a_compared_resource_but_no_pod(helm: str, change: str) -> None:
     def render_without_hooks(*more: str) -> Manifests:
-        return parse(template(helm, ["databases={shop}", "quotas.shop=1Gi", *more], more=["--no-hooks"]))
+        return parse(
+            template(
+                helm, ["tls.secretName=nodes", "databases={shop}", "quotas.shop=1Gi", *more], more=["--no-hooks"]
+            )
+        )
 
     before, after = render_without_hooks(), render_without_hooks(change)
     assert [key for key in after if after[key] != before[key]] == [("ConfigMap", NAME)]

@@ -11,7 +11,7 @@ import pytest
 from raftstorage.ops.admin import members
 from raftstorage.proto.transport.tls import TLS_VARIABLE
 
-from tests.support.helm.charts import parse, stateful_set, template
+from tests.support.helm.charts import PLAINTEXT, parse, stateful_set, template
 from tests.support.helm.pods import NAME, REPLICA, Pods, values
 from tests.support.membership import SECONDS, eventually, raftstorage
 from tests.support.node_process import STORAGE, admin_status, wait_until_serving
@@ -144,10 +144,10 @@ def test_empty_bootstrap_member_waits_for_the_others(
 
 @pytest.mark.timeout(600)
 def test_single_bootstrap_member_checks_the_nodes_added_later(helm: str, pods: Pods) -> None:
-    one_pod = parse(template(helm, values(replicaCount=1)))
+    one_pod = parse(template(helm, [*PLAINTEXT, *values(replicaCount=1)]))
     pods.start(one_pod, 0)
     assert pods.serves(0) == 1
-    three = parse(template(helm, values(replicaCount=3, foundingReplicaCount=1)))
+    three = parse(template(helm, [*PLAINTEXT, *values(replicaCount=3, foundingReplicaCount=1)]))
     for ordinal in (1, 2):
         pods.start(three, ordinal)
         pods.serves(ordinal)
@@ -161,7 +161,7 @@ def test_single_bootstrap_member_checks_the_nodes_added_later(helm: str, pods: P
     for ordinal in range(3):
         pods.end(ordinal)
     reinstalled = parse(
-        template(helm, ["readReplicas.count=1"])
+        template(helm, [*PLAINTEXT, "readReplicas.count=1"])
     )  # reinstalled, as if bootstrapped with three nodes
     for ordinal in (0, 1, 2, REPLICA):
         pods.start(reinstalled, ordinal)
@@ -212,10 +212,10 @@ def test_accidentally_bootstrapped_database_yields_to_the_cluster(
     helm: str, pods: Pods, start_writers: Callable[..., Any]
 ) -> None:
     """A pod that does not know of the others bootstraps a new database. The nodes with the data must prevail."""
-    one_pod = parse(template(helm, values(replicaCount=1)))
+    one_pod = parse(template(helm, [*PLAINTEXT, *values(replicaCount=1)]))
     pods.start(one_pod, 0)
     pods.serves(0)
-    three = parse(template(helm, values(replicaCount=3, foundingReplicaCount=1)))
+    three = parse(template(helm, [*PLAINTEXT, *values(replicaCount=3, foundingReplicaCount=1)]))
     for ordinal in (1, 2):
         pods.start(three, ordinal)
         pods.serves(ordinal)

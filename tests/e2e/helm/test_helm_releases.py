@@ -106,9 +106,11 @@ def test_reused_values_of_an_older_chart_leave_the_pods_as_they_are(helm: str, t
         "networkPolicy",
         "drill",
         "separateMachines",
+        "spreadVoters",
         "updateStrategy",
     ):
         del defaults[name]
+    del defaults["tls"]["generate"]
     defaults["metrics"] = {"serviceMonitor": defaults["metrics"]["serviceMonitor"]}
     (older / "values.yaml").write_text(yaml.safe_dump(defaults))
     with Release(helm, 3, older) as release:
@@ -144,6 +146,8 @@ class Release:
         self.api_server.__exit__(*error)
 
     def _job(self, job: Object) -> bool | None:
+        if re.search("-(certs|check)", job["metadata"]["name"]):  # these Jobs remove no member
+            return True
         self.jobs.append((job["metadata"]["name"], self.replicas))
         return self.ends
 
@@ -157,7 +161,7 @@ class Release:
     def do(self, verb: str, *args: str) -> str:
         """Run helm and return its output. Fails if helm fails or leaves a Job behind, which would keep running."""
         done = run(self._helm, verb, "demo", *args, "-n", "db", *self.api_server.options)
-        assert not [name for kind, name in self.api_server.objects if kind == "Job"]
+        assert not [name for kind, name in self.api_server.objects if kind == "Job" and "-certs-" not in name]
         assert done.returncode == 0, done.stderr
         return done.stdout
 

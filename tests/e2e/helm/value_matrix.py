@@ -4,6 +4,7 @@ from __future__ import annotations
 
 MATRIX: dict[str, list[str]] = {
     "defaults": [],
+    "plaintext": ["insecure=true", "tls.generate=false"],
     "one": ["replicaCount=1"],
     "five": ["replicaCount=5", "podDisruptionBudget.maxUnavailable=2"],
     "seven-named": ["replicaCount=7", "fullnameOverride=objects", "clusterDomain=example.internal"],

@@ -21,6 +21,9 @@ CHART = ROOT / "helm" / "raftstorage"
 #: The C implementation is ten times as fast, but PyYAML can be installed without it.
 SAFE_LOADER = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
 
+#: The values of a release without TLS.
+PLAINTEXT = ["insecure=true", "tls.generate=false"]
+
 NAMESPACE_SOURCE = {"fieldRef": {"fieldPath": "metadata.namespace"}}
 
 #: (kind, name) -> manifest.

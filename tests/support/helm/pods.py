@@ -14,11 +14,13 @@ from typing import Any
 
 from raftstorage.ops.admin import members
 from raftstorage.ops.certificates.authority import Authority
+from raftstorage.ops.certificates.kubernetes import list_node_hosts
 from raftstorage.ops.local import free_ports
 from raftstorage.proto.auth import roles_from_uris
 
 from tests.support.commands import ForkedProcess, install_forking_command
 from tests.support.helm.charts import (
+    PLAINTEXT,
     Manifests,
     environment,
     mounted,
@@ -81,6 +83,15 @@ class Pods:
             made[role] = self.certificates.path / spec["secretName"]
         return made
 
+    def generate_certificates(self, manifests: Manifests) -> None:
+        """Issue the certificates that the chart's Job asks for. This is a mock of that Job."""
+        self.certificates.create_authority(1)
+        for word in command(task_pod(manifests, "certs")["spec"]):
+            if word.startswith(f"{NAME}-"):
+                secret, _, role = word.partition("=")
+                hosts = list_node_hosts("demo", "db", "cluster.local") if role == "peer" else []
+                self.certificates.issue(secret, roles=[role], hosts=hosts)
+
     def localize(self, args: list[str], pod: dict[str, Any]) -> list[str]:
         """Replace pod names in `args` with local addresses, and Secret mount paths with local directories."""
         secrets = mounted(pod)
@@ -121,7 +132,7 @@ class Pods:
 
     def install(self, helm: str, three: Manifests | None = None) -> Manifests:
         """Bootstrap a cluster of three voters, and return its manifests."""
-        three = three or parse(template(helm, []))
+        three = three or parse(template(helm, PLAINTEXT))
         for ordinal in range(3):
             self.start(three, ordinal)
         assert [self.serves(ordinal) for ordinal in range(3)] == [1, 2, 3]

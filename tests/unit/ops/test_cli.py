@@ -71,7 +71,7 @@ def test_every_command_that_connects_to_nodes_has_a_tls_option() -> None:
         if option is None or option.envvar != TLS_VARIABLE:
             without.add(name)
     own = {"up", "serve", "recover", "demo", "bench", "drill soak"}
-    certs = ("init", "issue", "kubernetes", "list", "token", "withdraw")
+    certs = ("init", "issue", "kubernetes", "list", "token", "update-secrets", "withdraw")
     files = ("keygen", "list", "verify", "prune")
     assert without == own | {f"certs {word}" for word in certs} | {f"backup {word}" for word in files}
 

@@ -136,7 +136,19 @@ def test_a_release_is_issued_and_renewed_under_one_ca(certs: Certs) -> None:
     assert sorted(renewed["shop"]) == ["reader/blog", "writer/shop"]
     assert [Path("certs/objects", name).read_bytes() == old for name, old in before.items()] == [True, False]
     assert Path("certs/objects/ca.crl").exists() and "db.example" in certs("list", "--json").stdout
-    assert "were not renewed: shop" in certs("kubernetes", "objects").stderr
+    assert "were not renewed: shop" in certs("kubernetes", "objects", "-n", "db").stderr
+
+
+def test_a_second_namespace_gets_the_same_ca_only_on_request(certs: Certs) -> None:
+    issue_for_release(certs, "objects")
+    before = certs("list", "--json").stdout
+    for release in ("objects", "staging"):
+        refused = certs("kubernetes", release, "-n", "staging")
+        assert (refused.exit_code, refused.stdout) == (2, "") and "--share-ca" in refused.stderr
+    assert certs("list", "--json").stdout == before
+    assert certs("kubernetes", "objects", "-n", "south", "--share-ca").exit_code == 0
+    assert certs("kubernetes", "objects", "-n", "south").exit_code == 0, "a renewal"
+    issue_for_release(certs, "restored")
 
 
 def test_no_certificate_of_a_release_takes_the_name_of_another(certs: Certs) -> None:

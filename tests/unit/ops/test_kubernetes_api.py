@@ -16,7 +16,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes, serialization
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.x509.oid import NameOID
-from raftstorage.ops.drills.kubernetes_api import from_kubeconfig
+from raftstorage.ops.kubernetes_api import from_kubeconfig
 
 
 def issue(
