@@ -62,15 +62,19 @@ def commit() -> None:
     report(ACKNOWLEDGED)
 
 
-def open_storage(database: str) -> ClientStorage:
-    """Open another storage of the cluster in the command line."""
-    addresses, blob_dir = sys.argv[3:5]
-    timeouts = TIMEOUTS | {"wait_timeout": OPEN_TIMEOUT_SECONDS}
+def connect(location: str, **options: object) -> ClientStorage:
+    """Return a storage that has TIMEOUTS once it is open."""
     storage = ClientStorage(
-        f"{addresses}/{database}", blob_dir=f"{blob_dir}-{database}", warm_start=False, **timeouts
+        location, warm_start=False, **TIMEOUTS | {"wait_timeout": OPEN_TIMEOUT_SECONDS}, **options
     )
     storage.cluster.wait_timeout = TIMEOUTS["wait_timeout"]
     return storage
+
+
+def open_storage(database: str) -> ClientStorage:
+    """Open another storage of the cluster in the command line."""
+    addresses, blob_dir = sys.argv[3:5]
+    return connect(f"{addresses}/{database}", blob_dir=f"{blob_dir}-{database}")
 
 
 def commit_result(connection, key: int, value: object) -> None:

@@ -14,11 +14,10 @@ import time
 from typing import NamedTuple
 
 import ZODB
-from raftstorage.client import ClientStorage
 from raftstorage.client.errors import CommitOutcomeUnknown
 from ZODB.blob import Blob
 
-from tests.campaigns.grid.application import TIMEOUTS
+from tests.campaigns.grid.application import connect
 from tests.campaigns.grid.content import BYSTANDER_DESCRIPTION, FURTHER_BLOB_BYTES, make_bytes
 
 PERIOD_SECONDS = {"read": 0.25, "write": 0.25, "edit": 1.0}
@@ -61,7 +60,7 @@ def repeat_calls(db: ZODB.DB, kind: str, stopped: threading.Event) -> None:
 
 
 def open_database(addresses: str, blob_dir: str) -> ZODB.DB:
-    return ZODB.DB(ClientStorage(addresses, blob_dir=blob_dir, consistency="latest", warm_start=False, **TIMEOUTS))
+    return ZODB.DB(connect(addresses, blob_dir=blob_dir, consistency="latest"))
 
 
 def main(addresses: str, blob_dir: str, *kinds: str) -> None:

@@ -16,7 +16,7 @@ from raftstorage.client import ClientStorage
 from ZODB.POSException import POSError
 from ZODB.utils import load_current, p64
 
-from tests.campaigns.grid.application import TIMEOUTS
+from tests.campaigns.grid.application import connect
 from tests.campaigns.grid.content import FIRST_PAGE_OID, MIN_PAGES
 
 IDLE_CLIENTS = 24
@@ -33,9 +33,9 @@ def load_pages(storage: ClientStorage) -> None:
 
 
 def main(addresses: str, *zones: str) -> None:
-    idle = [ClientStorage(addresses, warm_start=False) for _ in range(IDLE_CLIENTS)]
+    idle = [connect(addresses) for _ in range(IDLE_CLIENTS)]
     for zone in zones:
-        storage = ClientStorage(addresses, zone=zone, cache_size=1, read_ahead=0, warm_start=False, **TIMEOUTS)
+        storage = connect(addresses, zone=zone, cache_size=1, read_ahead=0)
         threading.Thread(target=load_pages, args=[storage], daemon=True).start()
     print(f"{len(idle)} clients are ready", flush=True)
     sys.stdin.read()
