@@ -80,8 +80,10 @@ class PackWorkload:
         tid = self._client.invalidations.last if rng.random() < 0.6 or not self._tids else rng.choice(self._tids)
         if not any(tid):
             return
-        collect = self._shelves.collect and rng.random() < 0.7
-        message = pb.Pack(pack_id=rng.randbytes(16), tid=tid, collect=collect)
+        await self._request_pack(tid, collect=self._shelves.collect and rng.random() < 0.7)
+
+    async def _request_pack(self, tid: bytes, *, collect: bool) -> None:
+        message = pb.Pack(pack_id=self._rng.randbytes(16), tid=tid, collect=collect)
         self._client.world.log(f"{self._client.name} packs to {tid.hex()}{' and collects' if collect else ''}")
         await self._client.run_flow(
             leader_flow(self._client.context, Call("pack", message), LEADER_TIMEOUT_SECONDS)
@@ -89,19 +91,21 @@ class PackWorkload:
         self._shelves.acknowledged_packs += 1
 
     async def _link_slowly(self) -> None:
-        """Make a new object refer to a shelf's items, which others may remove and collect in the meantime.
+        """Make a new object refer to a shelf's items, which are often removed and collected in the meantime.
 
         The transaction writes no existing object, so only the pack can make it conflict.
         """
-        client, shelf, holder = self._client, self._rng.choice(self._shelves.oids), await self._new_oid()
-        token = self._objects.token()
-
-        def link(values: dict[bytes, Value]) -> dict[bytes, bytes | None]:
-            return {holder: b"holder %b " % token + b"".join(map(encode_reference, _items(values, shelf)))}
-
-        work = await client.build_transaction(link, [shelf])
-        work.set_snapshot(client.invalidations.last)
-        await asyncio.sleep(self._rng.choice((0.0, 0.3, 1.0)))
+        client, shelf = self._client, self._rng.choice(self._shelves.oids)
+        items = _items(await client.read([shelf], linearizable=False), shelf)
+        snapshot = client.invalidations.last
+        if items and self._rng.random() < 0.7:  # as another thread would
+            await self._write({shelf: items[1:]}, {shelf: items})
+            await self._request_pack(client.invalidations.last, collect=self._shelves.collect)
+        await asyncio.sleep(self._rng.choice((0.0, 0.2, 0.6)))
+        holder = await self._new_oid()
+        data = b"holder %b " % self._objects.token() + b"".join(map(encode_reference, items))
+        work = await client.build_transaction(lambda values: {holder: data}, [])
+        work.set_snapshot(snapshot)
         await client.commit_transaction(work, one_phase=self._rng.random() < 0.5)
 
     async def _change_shelves(self) -> None:
