@@ -90,7 +90,7 @@ class StopAfterVote:
     """A second resource of a transaction, which stops the process between the two phases of the commit."""
 
     def sortKey(self):
-        return "~~~~"
+        return "votes last"
 
     def tpc_vote(self, _):
         os.kill(os.getpid(), signal.SIGSTOP)

@@ -152,7 +152,7 @@ class BeforeFinish:
     """A data manager that runs `action` after all databases have voted."""
 
     def __init__(self, action):
-        self.sortKey = lambda: "~"
+        self.sortKey = lambda: "votes last"
         self.tpc_vote = lambda _: action()
         self.abort = self.tpc_abort = self.tpc_begin = self.commit = self.tpc_finish = lambda _: None
 

@@ -290,7 +290,11 @@ def every_id(connection: Any) -> list[bytes]:
     return prefetch_by_depth(connection, b"\0" * 8, 20)
 
 
-def test_changes_through_zodb_are_detected_and_repaired(db: Database, db_address: str) -> None:
+def test_changes_through_zodb_are_detected_and_repaired(
+    db: Database, db_address: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A mock disables the storage's refusal, which earlier releases and other storages lack."""
+    monkeypatch.setattr("raftstorage.client.storage.storage.require_unindexed_change", lambda *_: None)
     with db.transaction() as connection:
         connection.root["books"].update([Book(1, "one"), Book(2, "two", blurb="red")])
     zodb = ZODB.DB(ClientStorage(db_address))

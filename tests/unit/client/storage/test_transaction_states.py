@@ -178,7 +178,7 @@ def write_report(db, manager, state, pause, totals):
     root["report"]["n"] = total = cash + root["bank"]["n"]
     totals.append(total)
     if state == "voted":
-        manager.get().join(mock.Mock(sortKey=lambda: "~ a mock that votes last", tpc_vote=lambda _: pause()))
+        manager.get().join(mock.Mock(sortKey=lambda: "votes last", tpc_vote=lambda _: pause()))
     manager.commit()
 
 
