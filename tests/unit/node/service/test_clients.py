@@ -84,7 +84,7 @@ def test_holders_and_waiters_are_reported_and_disconnecting_releases_locks() -> 
                 hold.client.name,
             )
             assert env.service.clients.disconnect("2f" * 16) is None
-            assert env.service.clients.disconnect("1f" * 16) == (1, 0)
+            assert env.service.clients.disconnect("1f" * 16) == (1, 1, 0)
             assert (await old.answer(waits)).HasField("vote")
             assert await hung.code() is grpc.StatusCode.UNAVAILABLE
             again = await connected(env.connect(), **ME)
@@ -111,7 +111,7 @@ def test_a_commit_in_replication_is_listed_and_too_late_to_abort_even_after_a_re
                 (commit,) = listed["1f" * 16].blocking_commits
                 assert (commit.phase, commit.waiting, listed["1f" * 16].holds) == ("replication", 1, [])
                 assert listed["0" * 32].waits[0].holder.id == "1f" * 16
-                assert env.service.clients.disconnect("1f" * 16) == (0, 1)
+                assert env.service.clients.disconnect("1f" * 16) == (0, 0, 1)
                 await holder.code()
                 holder = env.connect()
                 await holder.hello(**ME)
