@@ -18,7 +18,7 @@ LOCAL_METHODS = {
     *("close", "detach_after_fork", "getName", "isReadOnly", "registerDB", "supportsUndo"),
     *("tpc_abort", "tpc_transaction", "tryToResolveConflict"),
 }
-LOCAL_MEMORY_METHODS = {"new_oid", "sortKey", "temporaryDirectory", "tpc_begin"}
+LOCAL_MEMORY_METHODS = {"new_oid", "sortKey", "sync_for_new_connection", "temporaryDirectory", "tpc_begin"}
 
 
 def run_probe(request, kind, table):
