@@ -84,7 +84,8 @@ def flags_by_command() -> dict[str, set[str]]:
 def test_every_command_that_reports_has_a_json_option() -> None:
     without = {name for name, flags in flags_by_command().items() if "--json" not in flags}
     servers, interactive = {"up", "serve", "follow", "browse"}, {"demo", "shell", "top"}
-    assert without == servers | interactive | {"certs kubernetes"}  # its output is always JSON
+    # The output of the first is always JSON, and only the chart runs the second.
+    assert without == servers | interactive | {"certs kubernetes", "certs update-secrets"}
 
 
 @pytest.mark.parametrize("spellings", [{"--timeout", "--wait-timeout"}, {"--database", "--addresses"}], ids=min)
