@@ -5,7 +5,8 @@ The checks have no side effects. Do not reword their messages: see `CommandRejec
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from typing import NamedTuple
 
 from google.protobuf.message import DecodeError
 from raftstorage.node.engine.commits.older_entries import parse_older_transaction
@@ -13,6 +14,9 @@ from raftstorage.node.engine.fragments.sequence import FragmentSequence
 from raftstorage.node.engine.types import CommandRejected
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.oids import RESERVED_RANGE_START
+
+_OID_LENGTHS = frozenset({8})
+_SERIAL_LENGTHS = frozenset({0, 8})
 
 
 class ReadOnlySite(CommandRejected):
@@ -37,9 +41,22 @@ def parse_transaction(body: bytes) -> pb.Transaction:
         return transaction
 
 
-def check_oid_limit(records: Sequence[pb.NewRecord], oid_limit: int) -> None:
-    """Raise CommandRejected if a record has an oid that a named database cannot store."""
-    highest = max((record.oid for record in records), default=b"")
+class Records(NamedTuple):
+    """The records of one log entry. Each access to a protobuf field creates an object, so they are read once."""
+
+    items: list[pb.NewRecord]
+    oids: list[bytes]
+    with_blobs: list[pb.NewRecord]
+
+
+def read_records(transaction: pb.Transaction) -> Records:
+    items = transaction.records[:]  # a slice is faster than an iteration
+    return Records(items, [each.oid for each in items], [each for each in items if each.HasField("blob")])
+
+
+def check_oid_limit(oids: Iterable[bytes], oid_limit: int) -> None:
+    """Raise CommandRejected if there is an oid that a named database cannot store."""
+    highest = max(oids, default=b"")
     if int.from_bytes(highest) >= oid_limit:
         raise CommandRejected(
             f"cannot store object {highest.hex()}: a named database holds only oids below {oid_limit:#x}. "
@@ -47,44 +64,48 @@ def check_oid_limit(records: Sequence[pb.NewRecord], oid_limit: int) -> None:
         )
 
 
-def check_well_formed(transaction_id: bytes, tid: bytes, transaction: pb.Transaction, next_oid: int) -> None:
+def check_well_formed(
+    transaction_id: bytes, tid: bytes, transaction: pb.Transaction, records: Records, next_oid: int
+) -> None:
     """Raise CommandRejected if the transaction is malformed."""
-    defect = _find_defect(transaction_id, tid, transaction, next_oid)
+    defect = _find_header_defect(transaction_id, tid, transaction) or _find_defect(transaction, records, next_oid)
     if defect:
         raise CommandRejected(f"malformed transaction: {defect}")
 
 
-def _find_defect(transaction_id: bytes, tid: bytes, transaction: pb.Transaction, next_oid: int) -> str:
-    # This is a hot path: it runs on every node for every commit.
-    records, checks = transaction.records, transaction.checks
-    oids, lengths, blobs = set(), {0}, []
-    for record in records:
-        oids.add(record.oid)
-        lengths.add(len(record.base_serial))
-        lengths.add(len(record.data_tid))
-        if record.HasField("blob"):
-            blobs.append(record)
+def _find_header_defect(transaction_id: bytes, tid: bytes, transaction: pb.Transaction) -> str:
+    given_tid = transaction.tid
     if len(transaction_id) != 16:
         return "a transaction id has 16 bytes"
-    if len(tid) != 8 or (transaction.tid and transaction.tid != tid):
+    if len(tid) != 8 or (given_tid and given_tid != tid):
         return "bad tid"
-    if transaction.tid and int.from_bytes(transaction.tid, "big") >= RESERVED_RANGE_START:
+    if int.from_bytes(given_tid) >= RESERVED_RANGE_START:
         return "a given tid that is too large"
     if len(transaction.status) > 1:
         return "a status has one byte"
-    if len(oids) != len(records):
+    return ""
+
+
+def _find_defect(transaction: pb.Transaction, records: Records, next_oid: int) -> str:
+    # This is a hot path: it runs on every node for every commit.
+    items, oids, with_blobs = records
+    if len(set(oids)) != len(oids):
         return "an oid twice"
-    oid_lengths = set()
-    for check in checks:
+    oid_lengths = set(map(len, oids))
+    serials = set()
+    for record in items:
+        serials.add(record.base_serial)
+        serials.add(record.data_tid)
+    for check in transaction.checks[:]:
         oid_lengths.add(len(check.oid))
-        lengths.add(len(check.serial))
-    if not oid_lengths.union(map(len, oids)) <= {8}:
+        serials.add(check.serial)
+    if not oid_lengths <= _OID_LENGTHS:
         return "an oid has 8 bytes"
-    if oids and int.from_bytes(max(oids), "big") >= max(RESERVED_RANGE_START, next_oid):
+    if oids and int.from_bytes(max(oids)) >= max(RESERVED_RANGE_START, next_oid):
         return "an oid that was not given out"
-    if not all(map(has_valid_blob, blobs)):
+    if with_blobs and not all(map(has_valid_blob, with_blobs)):
         return "a bad blob"
-    if not lengths <= {0, 8}:
+    if not _SERIAL_LENGTHS.issuperset(map(len, serials)):
         return "a serial has 8 bytes"
     return ""
 
@@ -96,13 +117,12 @@ def has_valid_blob(record: pb.NewRecord) -> bool:
     return source_lengths in ((16, 0), (0, 8)) and not record.no_data and not record.more
 
 
-def check_record_continuation(sequence: FragmentSequence, transaction: pb.Transaction, last: bool) -> None:
+def check_record_continuation(sequence: FragmentSequence, records: Sequence[pb.NewRecord], last: bool) -> None:
     """Raise CommandRejected if a record that is split across fragments is not continued correctly.
 
     An unfinished record must be continued by the first record of the next entry, and only the last record of a
     fragment may be unfinished.
     """
-    records = transaction.records
     if sequence.unfinished_oid:
         continuation = pb.NewRecord(oid=sequence.unfinished_oid)
         if records:
