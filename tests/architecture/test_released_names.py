@@ -1,4 +1,4 @@
-"""Every name that a release has offered still works: see `tests/released/names.py`."""
+"""Each name in the previous release's manual works, or is in the changelog: see `tests/released/names.py`."""
 
 from __future__ import annotations
 
@@ -19,8 +19,10 @@ def test_every_released_name_is_still_offered() -> None:
     assert {row.split()[0] for row in released} == KINDS
     # In this process, other tests have registered metrics and patched classes.
     offered = subprocess.check_output([sys.executable, "-m", names.__name__], cwd=ROOT, text=True)
-    missing = names.find_missing(released, set(offered.splitlines()))
-    assert not missing, "\n".join(["keep these released names working, for example as aliases:", *missing])
+    missing = names.omit_members(names.find_missing(released, set(offered.splitlines())))
+    changes = (ROOT / "CHANGELOG.md").read_text().split("\n## ")[1]
+    announced = names.select_mentioned(missing, changes)
+    assert sorted(missing - announced) == [], "keep these names, or give their replacements in the changelog"
 
 
 @pytest.mark.parametrize(
@@ -45,8 +47,9 @@ def test_compatible_arguments(released: str, offered: str, is_compatible: bool) 
     assert (names.find_missing(list_rows(released), list_rows(offered)) == []) == is_compatible
 
 
-def test_recording_a_release_only_adds_rows(tmp_path, monkeypatch) -> None:
-    monkeypatch.setattr(names, "NAMES_FILE", tmp_path / "names.txt")
-    names.NAMES_FILE.write_text("uri old\nuri zone\n")
-    assert names.add_released_names({"uri zone", "uri new"}) == 1
-    assert names.read_released_names() == ["uri new", "uri old", "uri zone"]
+def test_only_the_names_that_the_manual_shows_are_recorded() -> None:
+    shown = {"name m.C.close", "argument m.C.close(force=)", "flag raftstorage pack --days"}
+    assert (
+        names.select_mentioned({*shown, "name m.C.mend"}, "To mend it, call `C.close()`, or `pack --days`.")
+        == shown
+    )

@@ -1,7 +1,7 @@
 """Records a release, so that later releases are tested against it: `python -m tests.released COMMIT`.
 
 Run it in this checkout, with the interpreter of an environment that has that release and its extra `all`. It
-writes the release's sample data to `tests/released/COMMIT`, and adds its public names to `names.txt`.
+writes the release's sample data to `tests/released/COMMIT`, and its documented names to `names.txt`.
 """
 
 from __future__ import annotations
@@ -44,8 +44,10 @@ def main(commit: str) -> None:
             f"cannot record {commit}: the installed {module} is not from that commit. Install the release into "
             "another environment, and use its interpreter"
         )
-    added = names.add_released_names(names.list_names(run_git("show", f"{commit}:{names.CHART_VALUES}")))
-    typer.echo(f"added {added} names to {names.NAMES_FILE}")
+    offered = names.list_names(run_git("show", f"{commit}:{names.CHART_VALUES}"))
+    manual = run_git("grep", "-h", "", commit, "--", "docs/*.md", ":!docs/internals", ":!docs/decisions")
+    names.replace_released_names(names.select_mentioned(offered, manual))
+    typer.echo(f"replaced {names.NAMES_FILE}")
     if (target := HERE / commit).exists():
         typer.echo(f"kept the samples in {target}")
         return

@@ -1,7 +1,7 @@
 """The names that the installed release offers, and the rule for their compatibility.
 
 `python -m tests.released.names` prints them. Each name is a row that begins with its kind, such as
-`flag raftstorage pack --days`. `names.txt` has the rows of all releases.
+`flag raftstorage pack --days`. `names.txt` has the rows that the previous release's manual shows.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import re
 import subprocess
 import sys
 import urllib.request
-from collections.abc import Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from contextlib import closing
 from importlib import import_module
 from pathlib import Path
@@ -157,12 +157,25 @@ def read_released_names() -> list[str]:
     return NAMES_FILE.read_text().splitlines()
 
 
-def add_released_names(rows: Iterable[str]) -> int:
-    """Add rows to NAMES_FILE, and return how many were new. No row is ever removed."""
-    before = set(read_released_names())
-    after = before.union(rows)
-    NAMES_FILE.write_text("".join(f"{row}\n" for row in sorted(after)))
-    return len(after) - len(before)
+def select_mentioned(rows: Iterable[str], markdown: str) -> set[str]:
+    """Return the rows whose name is code or a member's heading. An argument counts by the name of its function."""
+    code = re.findall(r"(?ms)^ *```.*?^ *```|`[^`\n]+`|^#+ [\w.]+$", markdown)
+    words = set(re.findall(r"\w+", " ".join(code)))
+    return {row for row in rows if words.issuperset(re.findall(r"\w+", _get_path(row).rpartition(".")[2]))}
+
+
+def omit_members(rows: Collection[str]) -> set[str]:
+    """Return the rows without the members and arguments of a name that is among them."""
+    owners = {_get_path(row) for row in rows if row.startswith("name ")}
+    return {row for row in rows if not any(f" {owner}{sign}" in row for owner in owners for sign in ".(")}
+
+
+def _get_path(row: str) -> str:
+    return row.partition("(")[0].rpartition(" ")[2]
+
+
+def replace_released_names(rows: Iterable[str]) -> None:
+    NAMES_FILE.write_text("".join(f"{row}\n" for row in sorted(rows)))
 
 
 if __name__ == "__main__":

@@ -183,7 +183,7 @@ def _write_encrypted(home: Path) -> None:
         _run_command("backup", *backup, "--cluster", uri)
 
 
-def _archive_directories(home: Path) -> None:
+def archive_directories(home: Path) -> None:
     for directory in [path for path in home.iterdir() if path.is_dir()]:
         with tarfile.open(f"{directory}.tar.xz", "w:xz") as archive:
             archive.add(
@@ -201,4 +201,4 @@ def write_samples(home: Path) -> None:
     _write_library(home)
     _write_hosting(home)
     _write_encrypted(home)
-    _archive_directories(home)
+    archive_directories(home)
