@@ -1,7 +1,7 @@
 #!/bin/sh
 # Makes a generated Plone instance take its database from RAFTSTORAGE_URI, and adds the reservation filter.
 # Each edited file is kept as FILE.orig, and each setting of the old storage that no longer applies is named.
-# Running the script again is safe, and repairs an instance that an earlier release's script edited.
+# Running the script again is safe.
 # Usage: sh use-raftstorage.sh INSTANCE_DIRECTORY
 set -eu
 cd "$1"

@@ -200,7 +200,7 @@ class CloneDetector:
 
         Otherwise remember it and return True.
         """
-        if not instance or not starts.marks:  # the peer runs an older release, or could not write its start tokens
+        if not instance or not starts.marks:  # the peer could not write its start tokens
             return True
         is_accepted = not self.is_stale(instance, starts)
         reported = _LatestStart(starts.history, starts.number, starts.marks[-1])

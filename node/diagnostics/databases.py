@@ -35,7 +35,7 @@ class DatabaseSummary:
 
 
 def summarize_databases(statuses: Sequence[NodeStatus]) -> list[DatabaseSummary]:
-    """Return the databases in responses to StatusRequest(databases=True). Older nodes report none."""
+    """Return the databases in responses to StatusRequest(databases=True)."""
     source = find_current_reply(statuses)
     clients: dict[str, int] = {}
     for reply in list_replies(statuses):

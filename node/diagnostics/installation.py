@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from raftstorage.node.diagnostics.status import NodeStatus, find_current_reply, list_replies
+from raftstorage.node.diagnostics.status import NodeStatus, find_current_reply
 from raftstorage.proto.settings.upkeep import BACKUP_TRY, FOLLOW, OFFLOAD
 
 #: The chart's component of each job whose pods have another name.
@@ -25,8 +25,7 @@ class Adviser:
 
     @classmethod
     def from_statuses(cls, statuses: Sequence[NodeStatus]) -> Adviser:
-        replies = (find_current_reply(statuses), *list_replies(statuses))  # older nodes name no release
-        return cls(next(filter(None, (reply.installation.helm_release for reply in replies)), ""))
+        return cls(find_current_reply(statuses).installation.helm_release)
 
     def choose(self, plain: str, *, chart: str) -> str:
         return chart if self.helm_release else plain

@@ -124,7 +124,7 @@ class Overview:
     #: The first characters of the cluster id. Empty if no node responds.
     cluster: str = ""
     columns: tuple[Column, ...] = COLUMNS
-    #: The cells of each database that the caller may read. Nodes before 0.2.0 report no databases.
+    #: The cells of each database that the caller may read.
     databases: Sequence[list[str]] = ()
     database_columns: tuple[Column, ...] = DATABASE_COLUMNS
     #: The cells of each upkeep job.

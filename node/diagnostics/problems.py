@@ -11,6 +11,6 @@ def format_problem(statement: str, advice: str) -> str:
 
 
 def split_problem(problem: str) -> tuple[str, str]:
-    """Return the statement and the advice. The advice is empty for a plain error, and for older nodes."""
+    """Return the statement and the advice. The advice is empty for a plain error."""
     statement, _, advice = problem.partition(_ADVICE_SEPARATOR)
     return statement, advice

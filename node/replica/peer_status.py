@@ -9,10 +9,7 @@ from raftstorage.proto.raft_pb2 import ZoneNote
 
 @dataclass(frozen=True, slots=True)
 class PeerStatus:
-    """`disk_full` means that free space is below the reserve. Nodes up to 0.7.0 send no `zone_note`.
-
-    See `IntegrityNote` for the last two fields. For nodes up to 0.10.0, `needed_voters` is None.
-    """
+    """`disk_full` means that free space is below the reserve. See `IntegrityNote` for the last two fields."""
 
     disk_full: bool
     applied_index: int

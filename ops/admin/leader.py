@@ -288,11 +288,7 @@ def _read_after_barrier(
     def is_from_leader(reply: Any) -> bool:
         return bool(reply.node_id == leader_id)
 
-    try:
-        client.read_connected(leader, "Databases", pb.DatabasesRequest(read_barrier=True), seconds, is_from_leader)
-    except grpc.aio.AioRpcError as error:
-        if error.code() not in REJECTION_CODES:  # a release without named databases does not have this call
-            raise
+    client.read_connected(leader, "Databases", pb.DatabasesRequest(read_barrier=True), seconds, is_from_leader)
     if method != "Members":
         return client.read_connected(leader, method, request, seconds, is_from_leader)
     # A MembersReply does not identify its sender, and a gRPC proxy may send the call to a lagging follower.

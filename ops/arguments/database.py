@@ -45,7 +45,7 @@ def database_option(*flags: str, role: str = "The database", changes: bool = Fal
 
     return typer.Option(
         "--cluster",
-        *flags,
+        *flags,  # PROTOCOL-1: delete these spellings and the next two
         "--database",
         "--addresses",
         metavar="DB",
@@ -65,7 +65,7 @@ def database_uri_option(*, changes: bool = False) -> Any:
 
     return typer.Option(
         "--cluster",
-        "--database",
+        "--database",  # PROTOCOL-1: delete this spelling and the next
         "--addresses",
         metavar="DB",
         envvar=URI_VARIABLE,

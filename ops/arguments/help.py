@@ -11,7 +11,7 @@ from typing import Any
 import typer
 from typer.core import TyperCommand
 
-#: Flags that keep working, but that help and messages do not name if their option has another flag.
+#: PROTOCOL-1: second spellings that the manual of 0.15.0 shows. Help, messages and the manual do not name them.
 OLD_SPELLINGS = ("--addresses", "--database", "--from", "--to", "--wait-timeout", "--without-answer")
 #: Placeholders for the Python types that Typer would show.
 _PLACEHOLDERS = {"int": "N", "float": "NUMBER", "str": "TEXT", "list[str]": "TEXT", "path": "PATH", "file": "FILE"}
@@ -35,10 +35,15 @@ def _describe_parameter(shown: Any, ctx: Any) -> tuple[str, str]:
     """Return a parameter's line in the help. `shown` is a copy of the parameter, which only the help uses."""
     if shown.param_type_name == "argument":
         return (shown.metavar or shown.name).upper(), shown.get_help_record(ctx)[1]
-    shown.opts = [flag for flag in shown.opts if flag not in OLD_SPELLINGS] or shown.opts
+    shown.opts = list_current_flags(shown)
     if not shown.is_flag:
         shown.metavar, shown.default = format_placeholder(shown), format_default(shown) or None
     return tuple(shown.get_help_record(ctx))
+
+
+def list_current_flags(option: Any) -> list[str]:
+    """Return an option's flags without its second spellings."""
+    return [flag for flag in option.opts if flag not in OLD_SPELLINGS] or option.opts
 
 
 def format_placeholder(option: Any) -> str:

@@ -38,7 +38,7 @@ def duration_option(
 
 def timeout_option(help_text: str, *, minimum: float = 0.1) -> Any:
     """Create the --timeout option."""
-    return duration_option(help_text, "--timeout", "--wait-timeout", minimum=minimum)
+    return duration_option(help_text, "--timeout", "--wait-timeout", minimum=minimum)  # PROTOCOL-1: one flag
 
 
 def time_option(help_text: str) -> Any:

@@ -28,6 +28,7 @@ from raftstorage.proto.transport.dialing import (
 from raftstorage.proto.transport.errors import ConnectFailed, NotSent, rpc_error
 from raftstorage.proto.transport.http2 import STREAM_ENDED, STREAM_RESET, Http2Connection
 from raftstorage.proto.transport.sockets import close_after_fork
+from raftstorage.proto.versions import PROTOCOL, RANGE_KEY, format_range
 from typing_extensions import override
 
 #: A factory for the SSL context, and the host name that the node's certificate must have. The factory is called
@@ -198,7 +199,8 @@ class Channel:
     async def _invoke(
         self, method: str, parse: Callable[[bytes], Any], request: Message, timeout_seconds: float | None
     ) -> AsyncGenerator[Any, None]:
-        call = ClientCall(self._connection, self._endpoint, method, parse, timeout_seconds)
+        endpoint = self._endpoint._replace(metadata=self._endpoint.metadata | {RANGE_KEY: format_range(PROTOCOL)})
+        call = ClientCall(self._connection, endpoint, method, parse, timeout_seconds)
         until = None if timeout_seconds is None else asyncio.get_running_loop().time() + timeout_seconds
         try:
             async with asyncio.timeout_at(until):

@@ -31,12 +31,6 @@ RETRYABLE_ERRORS = (
     "during the membership change",
     "UNAVAILABLE",
     "too far behind",
-    # The same refusals, as older releases word them.
-    "under way",
-    "were heard lately",
-    "was not heard lately",
-    "being handed",
-    "does not lead",
 )
 
 

@@ -7,8 +7,8 @@ A page is read in slices, between which the event loop runs. It ends at the firs
 - A slice begins with a transaction that has a record too large for any response, and the client cannot load that
   record separately. If the page has no earlier transaction, the request is refused.
 
-A page may thus end inside a transaction, and the response says where to continue. An old client, which does not
-set `in_pieces`, cannot continue there: see `_keep_transactions_whole`. Finally, `_add_packs` shortens a page whose
+A page may thus end inside a transaction, and the response says where to continue. A client that does not
+set `in_pieces` cannot continue there: see `_keep_transactions_whole`. Finally, `_add_packs` shortens a page whose
 pack events do not fit. `more` in the response says whether the client must ask for another page.
 """
 
@@ -195,7 +195,7 @@ class _Page:
 def _keep_transactions_whole(
     engine: Engine, request: pb.ReadTransactions, page: _Page, max_bytes: int
 ) -> Iterator[Awaitable[object] | None]:
-    """End a page between two transactions, for an old client, which cannot accept a split transaction.
+    """End a page between two transactions, for a client that cannot accept a split transaction.
 
     A page with a single transaction grows until that transaction is complete. A page with several transactions
     shrinks until they are complete and fit. Raises _RequestRefused if the single transaction exceeds `max_bytes`.

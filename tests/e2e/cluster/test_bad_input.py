@@ -335,7 +335,7 @@ def refused(raw: Callable[..., Any], address: str, **hello: Any) -> tuple[int, s
 def test_other_protocol_version(small_cluster: LocalCluster, raw: Callable[..., Any], version: int) -> None:
     code, message = refused(raw, small_cluster.address(0), protocol_version=version)
     assert code == grpc.StatusCode.UNIMPLEMENTED.value[0]
-    assert f"protocol {PROTOCOL_VERSION}, not {version}" in message
+    assert f"{PROTOCOL_VERSION}, not {version}" in message
 
 
 def test_other_cluster(small_cluster: LocalCluster, raw: Callable[..., Any]) -> None:

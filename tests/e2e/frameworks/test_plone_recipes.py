@@ -67,25 +67,6 @@ OTHER_COMMANDS = (
     "addzopeuser pack password",
     "bin/zeopack -d 7 zeo:8100",
 )
-#: What the scripts of earlier releases inserted into the entry point.
-EARLIER_EDITS = {
-    "0.4.0": "if [[ -v RAFTSTORAGE_URI ]]; then unset ZEO_ADDRESS RELSTORAGE_DSN ZODB_PGJSONB_DSN; fi",
-    "0.6.0": r"""if [[ -v RAFTSTORAGE_URI ]]; then
-  for name in ${!ZEO_@} ${!RELSTORAGE_@} ${!ZODB_PGJSONB_@}; do
-    case "$name=${!name,,}" in
-      *_READ_ONLY=true | *_READ_ONLY=yes | *_READ_ONLY=on) parameter=read_only=true ;;
-      *_PACK_GC=false | *_PACK_GC=no | *_PACK_GC=off) parameter=pack_gc=false ;;
-      *) echo "$name is ignored, because RAFTSTORAGE_URI is set" >&2; continue ;;
-    esac
-    case $RAFTSTORAGE_URI in
-      "" | *[?\&]"${parameter%=*}"=*) ;;
-      *\?*) RAFTSTORAGE_URI+="&$parameter" ;;
-      *) RAFTSTORAGE_URI+="?$parameter" ;;
-    esac
-  done
-  unset ZEO_ADDRESS RELSTORAGE_DSN ZODB_PGJSONB_DSN
-fi""",
-}
 
 
 @pytest.fixture(autouse=True)
@@ -249,20 +230,6 @@ def test_each_command_of_the_image_keeps_its_meaning_or_refuses(tmp_path: Path, 
 def test_the_image_packs_the_old_storage_before_the_move(tmp_path: Path, variable: str, tool: str) -> None:
     build_image(tmp_path)
     assert run_image(tmp_path, "pack --any option", **{variable: "old"}).stdout == f"{tool} --any option\n"
-
-
-@pytest.mark.parametrize("release", EARLIER_EDITS)
-def test_the_script_repairs_an_entry_point_that_an_earlier_release_edited(tmp_path: Path, release: str) -> None:
-    original = tmp_path / "docker-entrypoint.sh.orig"
-    original.write_text(ENTRY_POINT)
-    build_image(tmp_path, ENTRY_POINT.replace("\n", f"\n{EARLIER_EDITS[release]}\n", 1))
-    repaired = (tmp_path / "docker-entrypoint.sh").read_text()
-    environment = {"RAFTSTORAGE_URI": "raftstorage://a:1", "ZEO_ADDRESS": "zeo"}
-    assert run_image(tmp_path, "pack -d 7", **environment).stdout.endswith("raftstorage_pack.py 7\n")
-    assert run_image(tmp_path, "pack", **environment).stdout.endswith("raftstorage_pack.py 0\n")
-    assert run_image(tmp_path, "start", **environment).stderr.count("ZEO_ADDRESS is ignored") == 1
-    assert run_script(tmp_path).returncode == 0
-    assert ((tmp_path / "docker-entrypoint.sh").read_text(), original.read_text()) == (repaired, ENTRY_POINT)
 
 
 @pytest.mark.parametrize(("days", "kept"), [("7", [3, 2, 1]), ("1", [3, 2]), ("0", [3])])

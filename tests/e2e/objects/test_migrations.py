@@ -62,7 +62,7 @@ def test_each_object_is_migrated_once_despite_a_failover(cluster: LocalCluster) 
     with open_database(db_address) as db:
         db.run(fill)
         others[0].start()
-        results.append(migrate(db, steps, told=on_progress))
+        results.append(migrate(db, steps, progress=on_progress))
         stop.set()
         for each in others:
             each.join()

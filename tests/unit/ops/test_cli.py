@@ -95,13 +95,10 @@ def test_every_command_accepts_the_same_spellings(spellings: set[str]) -> None:
     assert [name for name, flags in found.items() if flags != spellings] == []
 
 
-def test_a_drill_names_all_missing_extras(monkeypatch: pytest.MonkeyPatch) -> None:
-    from raftstorage.ops.commands import drill  # noqa: F401 - imported while ZODB is still available
-
-    for module in ("rocksdict", "ZODB"):
-        monkeypatch.setitem(sys.modules, module, None)
+def test_a_drill_names_the_missing_extra(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setitem(sys.modules, "rocksdict", None)
     done = CliRunner().invoke(app, ["drill", "kill-leader"])
-    assert (done.exit_code, "requires the node and zodb extras" in done.stderr) == (2, True)
+    assert (done.exit_code, "requires the node extra" in done.stderr) == (2, True)
 
 
 def test_a_command_that_does_not_connect_ignores_the_tls_variable(
@@ -122,8 +119,9 @@ def test_help_hides_old_spellings_python_types_and_flags_for_programs() -> None:
         hidden |= {f"{name} {each.opts[0]}" for each in command.params if each.hidden and name != "serve"}
     assert hidden == {"pack --scheduled", "pack --collect-in", "follow --beside", "bench --markdown"}
     reference = (Path(__file__).parents[3] / "docs/reference/cli.md").read_text("utf-8")
-    for flag in (*OLD_SPELLINGS, *(each.split()[1] for each in hidden)):
-        assert f"`{flag}" in reference
+    for each in hidden:
+        assert f"`{each.split()[1]}" in reference
+    assert set(re.findall(OLD_FLAG, reference)) == {"--to"}
     assert "### raftstorage drill soak" in reference
 
 

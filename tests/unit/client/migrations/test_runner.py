@@ -219,7 +219,7 @@ def test_objects_created_during_the_step_are_migrated(tmp_path: Path) -> None:
             with db.transaction() as connection:
                 connection.get(oid).is_changed = True
 
-        (state,) = migrate(db, steps, told=on_progress)
+        (state,) = migrate(db, steps, progress=on_progress)
         assert len(seen) > 2
         with db.transaction() as connection:
             late = [connection.get(oid).price for oid in seen]
@@ -253,7 +253,7 @@ def test_a_pack_during_the_step_causes_another_scan(db: Database) -> None:
                 connection.get(oid).wheels = state.objects
             db.pack()
 
-    (state,) = migrate(db, doubling(), told=on_progress)
+    (state,) = migrate(db, doubling(), progress=on_progress)
     assert state.objects == MANY
     assert prices(db) == DOUBLED
 
@@ -273,9 +273,9 @@ def test_two_concurrent_runs_migrate_each_object_once(db: Database, monkeypatch:
 
     results: list[list[StepState]] = []
     second = threading.Thread(
-        target=lambda: results.append(migrate(db, doubling(), told=lambda _: taken_over.set()))
+        target=lambda: results.append(migrate(db, doubling(), progress=lambda _: taken_over.set()))
     )
-    results.append(migrate(db, doubling(), told=first))
+    results.append(migrate(db, doubling(), progress=first))
     second.join()
     assert results[0] == results[1] != []
     assert prices(db) == DOUBLED
@@ -293,7 +293,7 @@ def test_a_stalled_run_is_taken_over(db: Database, monkeypatch: pytest.MonkeyPat
         if state.objects and not state.waits and not taken:
             taken.append(state)
             with pytest.raises(Killed):
-                migrate(db, doubling(), told=die)
+                migrate(db, doubling(), progress=die)
 
     def die(state: StepState) -> None:
         if state.objects > taken[0].objects:
@@ -301,7 +301,7 @@ def test_a_stalled_run_is_taken_over(db: Database, monkeypatch: pytest.MonkeyPat
 
     taken: list[StepState] = []
     on_progress: list[StepState] = []
-    (state,) = migrate(db, doubling(), told=lambda state: (take(state), on_progress.append(state)))
+    (state,) = migrate(db, doubling(), progress=lambda state: (take(state), on_progress.append(state)))
     assert any(state.waits for state in on_progress)
     assert all((state.is_waiting, state.total) == (state.waits, state.of) for state in on_progress)
     assert state.objects == MANY
@@ -400,7 +400,7 @@ def test_the_step_restarts_if_its_first_batch_is_undone(db: Database) -> None:
             undone.append(db.undo_log()[0].tid)
             db.undo(*undone)
 
-    (state,) = migrate(db, doubling(), told=undo)
+    (state,) = migrate(db, doubling(), progress=undo)
     assert (state.objects, prices(db)) == (MANY, DOUBLED)
 
 

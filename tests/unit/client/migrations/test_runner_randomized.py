@@ -69,7 +69,7 @@ class Disruptor:
 
     def another(self) -> None:
         """Start another run, which takes over the step and either finishes or is killed."""
-        migrate(self._db, self._steps, told=self)
+        migrate(self._db, self._steps, progress=self)
 
     def undo(self) -> None:
         """Sometimes undo the latest batch, including its marks in the bitmap."""
@@ -102,7 +102,7 @@ def test_each_object_is_migrated_once(
         disruptor = Disruptor(db, rng, steps)
         while True:
             try:
-                migrate(db, steps, told=disruptor)
+                migrate(db, steps, progress=disruptor)
                 break
             except Killed:
                 pass

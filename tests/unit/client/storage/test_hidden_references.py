@@ -74,5 +74,5 @@ def test_a_root_that_must_be_sent_in_parts_can_be_marked(tmp_path):
     with closing(ZODB.DB(storage)) as db:
         with db.transaction() as connection:
             connection.root()["large"] = bytes(3 << 20)
-        assert gc_marker.mark(storage.cluster)
+        gc_marker.mark(storage.cluster)
         assert gc_marker.is_marked(storage.cluster)

@@ -48,21 +48,19 @@ def test_more_metadata_than_fits_into_one_response(
     assert history_tids(embedded, 100) == tids
 
 
-@pytest.mark.parametrize("then", ["older", "packed"])
 def test_first_page_is_returned_if_the_next_is_unavailable(
-    mock_cluster: FakeCluster, storage: ClientStorage, then: str
+    mock_cluster: FakeCluster, storage: ClientStorage
 ) -> None:
-    """The next response comes from a node that does not support `before`, or a pack has removed the object."""
+    """A pack has removed the object before the next request."""
     tids = [mock_cluster.commit_elsewhere(OID) for _ in range(5)][::-1]
     real_history: Callable[[Node, pb.History], pb.Event] = mock_cluster._history
 
     def respond(node: Node, call: pb.History) -> pb.Event:
-        if call.before and then == "packed":
+        if call.before:
             return pb.Event(failure=pb.Failure(reason=pb.NO_SUCH_OBJECT, oid=call.oid))
         event = real_history(node, call)
-        if not call.before:
-            del event.history.revisions[3:]
-            event.history.more = True
+        del event.history.revisions[3:]
+        event.history.more = True
         return event
 
     mock_cluster._history = respond  # type: ignore[method-assign]

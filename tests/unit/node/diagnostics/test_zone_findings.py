@@ -34,7 +34,7 @@ CASES = {
     "an older leader": (cluster(None, INSIDE), "finish the upgrade"),
     "NONE": (outside(ZoneStatus.NONE), "about to hand over to node 3"),
     "NO_VOTER": (outside(ZoneStatus.NO_VOTER), "node 1, is outside the preferred zone 'a': no voter has that"),
-    "UNKNOWN_ZONE": (outside(ZoneStatus.UNKNOWN_ZONE), "node 3 is unreachable or runs an older release"),
+    "UNKNOWN_ZONE": (outside(ZoneStatus.UNKNOWN_ZONE), "node 3 is unreachable"),
     "OTHER_OPTION": (outside(ZoneStatus.OTHER_OPTION), "node 3 is in that zone, but"),
     "RESIGNED": (outside(ZoneStatus.RESIGNED), "operator's order\n  -> wait 5 min"),
     "RECENT_TRANSFER": (outside(ZoneStatus.RECENT_TRANSFER), "10 minutes\n  -> wait 5 min"),

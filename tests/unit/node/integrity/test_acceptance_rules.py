@@ -156,5 +156,5 @@ def test_a_fetch_from_a_follower_is_abandoned_only_if_it_delays_commits(node, so
 
 @pytest.mark.parametrize(("error", "is_marked"), [(errno.EIO, True), (errno.EMFILE, False)])
 def test_exhausted_resources_do_not_mark_a_sender(node, error, is_marked):
-    OutgoingGuard(node.marker, node.inspector, node.transfers).report(OSError(error, os.strerror(error)))
+    OutgoingGuard(node.marker, node.inspector).report(OSError(error, os.strerror(error)))
     assert node.marker.is_set == is_marked

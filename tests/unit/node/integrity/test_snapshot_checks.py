@@ -43,7 +43,7 @@ def node(monkeypatch):
 
 
 def make_guard(node):
-    return IncomingGuard(node.driver, node.snapshots, node.installer, node.marker, node.inspector, node.transfers)
+    return IncomingGuard(node.driver, node.snapshots, node.installer, node.marker, node.inspector)
 
 
 def choose(node):
@@ -93,15 +93,11 @@ def test_a_receiver_that_has_caught_up_discards_the_unchecked_snapshot(node):
     assert node.installer.discard.called and not (node.marker.is_set or node.inspector.list_problems())
 
 
-@pytest.mark.parametrize(("needed_voters", "times"), [(set(), [0, 1, 3]), ({2}, [0])])
-def test_a_sender_repeats_a_killed_check_while_the_snapshot_is_used_and_no_commit_waits(
-    node, needed_voters, times
-):
-    node.transfers.needed_voters = needed_voters
+def test_a_sender_repeats_a_killed_check_while_the_snapshot_is_used(node):
     guard = OutgoingGuard(node.marker, node.inspector, node.transfers)
     with pytest.raises(SnapshotError, match="killed"):
         asyncio.run(guard.check(FETCHED.path, 9, lambda: node.now >= 5))
-    assert node.times == times and not node.marker.is_set
+    assert node.times == [0, 1, 3] and not node.marker.is_set
 
 
 def test_one_snapshot_is_checked_at_a_time(node):

@@ -47,7 +47,7 @@ def test_a_leaders_backlog_rises_and_drains(tmp_path: Path) -> None:
     async def work() -> None:
         async with Cluster(tmp_path, nodes=1) as cluster:
             leader, wal = await cluster.leader(), cluster.wals[1]
-            await leader.wait_applied(leader.last_index)
+            await leader.wait_applied(leader.propose(COMMAND))
             assert leader.backlog == Amount(0, 0)
             wal.gate.clear()
             last = 0

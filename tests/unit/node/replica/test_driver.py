@@ -39,9 +39,7 @@ def test_three_elect_commit_and_agree(tmp_path: Path) -> None:
                 await cluster[node].wait_applied(indexes[-1])
             assert cluster.applied[1] == cluster.applied[2] == cluster.applied[3]
             assert [entry.index for entry in cluster.applied[1]] == list(range(1, indexes[-1] + 1))
-            assert [entry.data for entry in cluster.applied[1] if entry.kind is EntryKind.COMMAND] == [
-                COMMAND
-            ] * 200
+            assert [entry.data for entry in cluster.applied[1] if entry.index in indexes] == [COMMAND] * 200
             assert len({cluster[node].engine.digest() for node in (1, 2, 3)}) == 1
             follower = next(cluster[node] for node in (1, 2, 3) if cluster[node] is not leader)
             with pytest.raises(NotLeader):

@@ -2,7 +2,6 @@
 
 import asyncio
 from contextlib import ExitStack, asynccontextmanager
-from dataclasses import replace
 from unittest import mock
 
 import pytest
@@ -10,7 +9,6 @@ from raftstorage.node.raft.types import Message, MessageType, NotLeader, Persist
 from raftstorage.node.replica.database import DatabaseDriver
 from raftstorage.node.replica.driver import MAX_INLINE_ENTRIES, LeadershipLost
 from raftstorage.node.replica.log_writer import LogWriter
-from raftstorage.proto import EPOCHS_LEVEL
 
 from tests.support.engine_commands import change, p64
 from tests.support.memory_store import MemoryStore
@@ -30,6 +28,7 @@ async def idle_node(directory):
     """Yield a cluster and its leader. The clocks stand still, so only the test causes work."""
     async with Cluster(directory, nodes=1, clock=lambda: 0.0, writer=InlineWriter) as cluster:
         leader = await cluster.leader()
+        await leader.wait_applied(leader.propose(COMMAND))  # a term's first command also records the leader's id
         leader.set_ticking(False)
         await until(lambda: not leader._pump_scheduled, lambda: asyncio.sleep(0))
         yield cluster, leader
@@ -72,9 +71,7 @@ OBSTACLES = {
     "a checkpoint": lambda leader, stack: stack.enter_context(leader.pause_applying()),
     "a stalled engine": lambda leader, stack: setattr(leader.engine.state.store, "is_write_stalled", True),
     "a slow disk": lambda leader, stack: setattr(leader._writer, "can_write_inline", False),
-    "a term without a leader id": lambda leader, stack: stack.enter_context(
-        mock.patch.object(type(leader), "membership", replace(leader.membership, level=EPOCHS_LEVEL))
-    ),
+    "a term without a leader id": lambda leader, stack: setattr(leader, "_leader_id_term", 0),
     "a shutdown": lambda leader, stack: leader.halt(),
 }
 

@@ -10,7 +10,6 @@ from unittest import mock
 from raftstorage.node.datadir.disk_space import SpaceLevel
 from raftstorage.node.raft.types import Role
 from raftstorage.node.replica.admission import DISK_FULL_RETRY_MS, AdmissionLimits, Amount
-from raftstorage.proto import QUOTAS_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 
 from tests.unit.node.engine.blob_model import crc
@@ -145,7 +144,7 @@ async def test_a_leader_whose_disk_is_nearly_full() -> None:
 
 @run
 async def test_a_write_beyond_the_quota_gets_a_refusal_and_no_log_entry() -> None:
-    async with world(level=lambda: QUOTAS_LEVEL) as env:
+    async with world() as env:
         client, data = await hello(env), bytes(100_000)
         rows = env.driver.databases.catalog.rows
         rows[0] = replace(rows[0], quota=10_000)

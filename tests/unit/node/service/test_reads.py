@@ -94,7 +94,7 @@ async def test_a_client_that_stops_reading_does_not_delay_others() -> None:
 
 @run
 async def test_long_reads_run_one_at_a_time() -> None:
-    async with world(level=lambda: 0) as env:  # in one request
+    async with world() as env:
         client = await hello(env)
         first = await client.commit(1, 5, data=bytes(3 << 20))
         in_flight, peak = 0, 0

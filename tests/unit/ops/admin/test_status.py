@@ -605,7 +605,7 @@ def test_a_command_that_needs_a_port_explains_how_to_serve_a_directory(command: 
 def test_a_missing_backup_is_a_finding() -> None:
     leader = node(1, "leader", 1)
     assert leader.reply is not None
-    leader.reply.copies.append(pb.Copy(name="/mnt/site 12345678", tid=b"\1" * 8, missing=True))
+    leader.reply.selected.copies.append(pb.Copy(name="/mnt/site 12345678", tid=b"\1" * 8, missing=True))
     (finding,) = diagnose([leader])
     assert "missing from its location" in finding.text
     assert finding.advice.endswith("raftstorage unsubscribe '/mnt/site 12345678'")
@@ -622,12 +622,14 @@ def test_subscribers_are_shown_with_their_problems(capsys: pytest.CaptureFixture
     assert leader.reply is not None
     leader.reply.clock = now
     leader.reply.copies.extend([good, new])
+    leader.reply.selected.copies.extend([good, new])
     leader.reply.last_tid = bytes(8)
     print_findings([leader], Console(width=200))
     assert "subscriber new: 0 s old" in capsys.readouterr().out, "the copy of an empty database is complete"
-    leader.reply.last_tid = good.tid
+    leader.reply.last_tid = leader.reply.selected.last_tid = good.tid
     assert diagnose([leader]) == []
     leader.reply.copies.append(bad)
+    leader.reply.selected.copies.append(bad)
     old, problem, incomplete = diagnose([leader])
     assert "2.0 days old" in old.text and old.advice.endswith("raftstorage unsubscribe 'a b'")
     assert "no room" in problem.text and "a pack" in incomplete.text

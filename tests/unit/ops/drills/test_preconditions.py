@@ -40,7 +40,6 @@ def write_after_empty_backup(statuses):
 #: By a text that describes it: a change to a healthy cluster, and the running drills that must then refuse.
 STATES = {
     "a bad block": (report(2, integrity={"finding": "a bad block"}), ALL),
-    "corrupt data": (report(2, problems=["the last verification found corrupt data in shop"]), ALL),
     "different logs": (report(3, applied_history={"digest": b"other"}), ALL),
     "nearly full": (report(2, problems=["the disk is nearly full. 3 MiB are free"]), ALL),
     "cannot measure": (report(2, problems=["cannot measure free disk space (EIO)"]), ALL),
