@@ -54,7 +54,7 @@ PARAMETERS = {
 #: Any other parameter needs a row. The argument `database` is passed on as --cluster.
 _NOT_PATHS = """--beside --clients --cluster-domain --command --fullname --host --keep --namespace --note --oid
 --other-site --role --shared --site --source --steps --target --tid --time --user address client copy database
-leaving name names new_name number path release settings tids"""
+certificates fullname leaving name names new_name number path release settings tids"""
 _NOT_PATH_PLACEHOLDERS = {"DURATION", "N", "NAME", "NAMES", "NUMBER", "SIZE", "TIME"}
 _NODE_PATH_PLACEHOLDERS = {"PATH", "DIR", "FILE", "LOCATION", "SITE"}
 
