@@ -9,10 +9,12 @@ import os
 import threading
 import weakref
 from bisect import bisect_right
+from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
 from raftstorage.proto.util.files import Spool, punch_hole
+from raftstorage.proto.util.forks import identify_process
 
 #: Extents start at multiples of this size, because a file system frees only whole blocks.
 BLOCK_BYTES = 4096
@@ -53,6 +55,7 @@ class TransactionSpool:
         self._file: Spool | None = None
         self._extents: list[_Extent] = []
         self._size = 0
+        self._process = identify_process()
 
     def __del__(self) -> None:
         self.close()
@@ -86,7 +89,9 @@ class TransactionSpool:
 
     def close(self) -> None:
         """Free the space. A file system that cannot punch holes frees it when the file's last spool closes."""
-        while self._extents:
-            extent = self._extents.pop()
-            punch_hole(self.fileno(), extent.offset, extent.length)
+        if self._process == identify_process():  # a forked child shares the file, which its parent still needs
+            with suppress(ValueError):  # the garbage collector has closed the file, and so freed all its space
+                for extent in self._extents:
+                    punch_hole(self.fileno(), extent.offset, extent.length)
+        self._extents.clear()
         self._file = None

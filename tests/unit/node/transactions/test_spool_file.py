@@ -1,8 +1,10 @@
 """Spools that share a file keep their own data, and free their own space."""
 
+import gc
 import os
 import sys
 
+import pytest
 from raftstorage.node.transactions.spool_file import BLOCK_BYTES, SpoolFile, TransactionSpool
 
 
@@ -37,3 +39,29 @@ def test_a_closed_spool_frees_its_space_beside_an_open_spool(tmp_path):
     lasting.close()
     brief.append(b"data")
     assert os.fstat(brief.fileno()).st_size == 4, "the last spool takes the file with it"
+
+
+@pytest.mark.filterwarnings("ignore:.*fork:DeprecationWarning")
+def test_a_forked_child_leaves_the_data_of_its_parent(tmp_path):
+    """An application can fork, and its child can exit, while its embedded node receives a large transaction."""
+    spool = TransactionSpool(SpoolFile(tmp_path))
+    position = spool.append(b"data")
+    if not (child := os.fork()):
+        try:
+            del spool
+        finally:
+            os._exit(0)
+    os.waitpid(child, 0)
+    assert spool.read(position, 4) == b"data"
+
+
+@pytest.mark.filterwarnings("error::pytest.PytestUnraisableExceptionWarning")
+def test_the_garbage_collector_may_close_the_file_first(tmp_path):
+    spool_file = SpoolFile(tmp_path)
+    first = TransactionSpool(spool_file)
+    first.append(b"data")
+    cycle = [TransactionSpool(spool_file)]
+    cycle[0].append(b"data")
+    cycle.append(cycle)
+    del first, cycle
+    gc.collect()
