@@ -25,7 +25,7 @@ class SequenceListener(Protocol):
     """Callbacks for the progress of a transaction's fragment sequence. The coordinator implements them."""
 
     def start_sequence(self, proposal: Proposal) -> bytes:
-        """Return the tid for the transaction that is about to be written, or b"" to skip the transaction."""
+        """Return the tid for the transaction that is about to be written."""
 
     def on_sequence_proposed(self, proposal: Proposal, index: int, tid: bytes) -> None:
         """Record that the transaction's CommitCommand was appended to the log."""
@@ -132,9 +132,6 @@ class FragmentWriter:
         rejection = self.blocking_error()
         if rejection is None and not self.tid:
             self.tid = self._listener.start_sequence(proposal)
-            if not self.tid:
-                self.remove(proposal)
-                return
         try:
             if rejection is None and self.propose_interleavable_fragments():
                 txn, tid = proposal.txn, self.tid

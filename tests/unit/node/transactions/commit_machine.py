@@ -369,15 +369,14 @@ class CommitMachine(RuleBasedStateMachine):
             assert wide is None or wide.transaction_id in holders
             assert all(
                 oid in held.writers or oid in held.readers or (wide is not None and wide.accesses(oid))
-                for oid in held.wait_queues
+                for oid in held.wait_queues.keys() - state._released_oids.keys()
             ), "an object has a wait queue but no lock holder"
             assert {work.transaction_id for queue in held.wait_queues.values() for work in queue} == set(
                 state._waiting
             )
             assert not state.voted.keys() & state._waiting.keys()
-            assert {flight.txn.transaction_id for flight in state._proposals_by_index.values()} == set(
-                state._proposals_by_id
-            )
+            proposals = [*state._proposals_by_index.values(), *state.fragment_writer.queue]
+            assert {each.txn.transaction_id for each in proposals} == set(state._proposals_by_id)
 
     def teardown(self) -> None:
         if hasattr(self, "nodes"):

@@ -57,7 +57,8 @@ class LargeCommitMachine(CommitMachine):
         count = command.commit.fragments
         if not count:
             return super().body_of(command)
-        run = [pb.Command.FromString(data) for _term, data in self.committed[-1 - count : -1]]
+        commands = (pb.Command.FromString(data) for _term, data in self.committed)
+        run = [each for each in commands if each.HasField("fragment")][-count:]  # other commits may be in between
         assert [each.fragment.number for each in run] == list(range(count))
         return join_parts([*(each.fragment.transaction for each in run), command.commit.transaction])
 
