@@ -5,6 +5,7 @@ import time
 
 import pytest
 from persistent.timestamp import TimeStamp
+from raftstorage.client.routing.deadline import Deadline
 from raftstorage.node.engine.types import Z64
 from raftstorage.node.transactions import errors
 from raftstorage.node.transactions.pending import CoordinatorLimits, LockRequest, PendingTransaction
@@ -417,3 +418,11 @@ def test_an_exhausted_oid_space_is_not_reported_as_a_fault_of_the_node() -> None
     assert [(each.failure.reason, each.failure.message) for each in responses] == [
         (pb.INVALID, "cannot allocate oids: the oid space is exhausted")
     ]
+
+
+def test_a_slow_vote_that_a_handover_holds_back_has_time_for_the_next_leader() -> None:
+    deadline = Deadline(now=0, timeout=30)
+    deadline.record_progress(now=100)
+    (response,) = CoordinatorNode(is_handing_over=lambda: True).vote(A, change(1))
+    deadline.record_rejection(response.failure)
+    assert response.HasField("failure") and deadline.at > 100
