@@ -6,10 +6,11 @@ may change anything that no index covers. `objects/records/index_state.py` descr
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from typing import Any, Protocol
 
+from raftstorage.client.routing.payload import Record
 from raftstorage.client.zodb import POSException
 from raftstorage.client.zodb.record_values import describe_value, read_attributes, read_pickles
 from raftstorage.proto.records import may_be_indexed, references
@@ -23,6 +24,8 @@ Attributes = dict[str, Any]
 class Storage(Protocol):
     def load(self, oid: bytes) -> tuple[bytes, bytes]: ...
     def loadSerial(self, oid: bytes, serial: bytes) -> bytes: ...  # noqa: N802
+    def loadBefore(self, oid: bytes, tid: bytes) -> tuple[bytes, bytes, bytes | None] | None: ...  # noqa: N802
+    def checkCurrentSerialInTransaction(self, oid: bytes, serial: bytes, transaction: Any) -> None: ...  # noqa: N802
     def _crs_untransform_record_data(self, data: bytes) -> bytes: ...
 
 
@@ -43,6 +46,39 @@ def require_unindexed_change(storage: Storage, oid: bytes, serial: bytes | None,
             f"cannot store object 0x{oid.hex()}: a collection indexes its {names[0]}, and only "
             "raftstorage.client.open() updates indexes. Nothing was committed. Make this change through open()"
         )
+
+
+def require_same_indexes(
+    storage: Storage, transaction: Any, pending: Mapping[bytes, Record], oid: bytes, tid: bytes
+) -> None:
+    """Raise UndoError if the undo of `tid` restores a member whose collection has got another index since then.
+
+    An undo restores only the index entries that its transaction has changed.
+    """
+    decode = storage._crs_untransform_record_data
+    record = decode(pending[oid].data)
+    if not may_be_indexed(record):
+        return
+    for collection in _list_collections(oid, _read_attributes(record)):
+        try:
+            then = storage.loadBefore(collection, tid)
+            now, serial = storage.load(collection)
+        except POSException.POSKeyError:
+            continue
+        if collection in pending:
+            now = pending[collection].data
+        else:
+            storage.checkCurrentSerialInTransaction(collection, serial, transaction)
+        if then is not None and not _describe_indexes(decode(now)) <= _describe_indexes(decode(then[0])):
+            raise POSException.UndoError(
+                "a collection has got an index since the undone transaction, and that index would miss this "
+                "member. Undo it through raftstorage.client.open(), or with `raftstorage undo`",
+                oid,
+            )
+
+
+def _describe_indexes(collection: bytes) -> set[str]:
+    return set(map(describe_value, _read_attributes(collection).get("_indexes", {}).items()))
 
 
 def _iter_indexed_changes(storage: Storage, oid: bytes, old: Attributes, new: Attributes) -> Iterator[str]:

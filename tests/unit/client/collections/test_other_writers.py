@@ -1,7 +1,7 @@
 """Indexes that other writers or a changed class have made stale are detected, and can be repaired."""
 
 import math
-from contextlib import nullcontext
+from contextlib import closing, nullcontext
 from datetime import UTC, datetime
 from enum import Enum
 
@@ -109,6 +109,38 @@ def test_zodb_can_change_only_what_no_index_covers(tmp_path, open_storage):
                 refused[name] = "open()" in str(error)
             connection.close()
         assert refused == {name: is_refused for name, (is_refused, _) in ZODB_CHANGES.items()}
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize("later", ["a new member", "a new index", "a new index that is undone too"])
+def test_an_undo_through_zodb_leaves_no_member_out_of_an_index(tmp_path, later):
+    location = f"embedded:{tmp_path}"
+    with open_database(location) as db, closing(ZODB.DB(ClientStorage(location))) as zodb:
+        with db.transaction() as connection:
+            connection.root.things = Collection(Thing, key="n")
+            connection.root.things.update(Thing(n=n, size=n) for n in range(3))
+        with db.transaction() as connection:
+            connection.root.things.remove(connection.root.things[1])
+        undone = [db.storage.lastTransaction()]
+        if later == "a new member":
+            db.run(lambda connection: connection.root.things.add(Thing(n=7, size=7)))
+        else:
+            db.run(lambda connection: connection.root.things.declare(key="n", indexes=["size"]))
+            db.run(lambda connection: connection.root.things.rebuild())
+        if later == "a new index that is undone too":
+            undone = [each.tid for each in db.undo_log() if each.tid >= undone[0]]
+        manager = transaction.TransactionManager()
+        zodb.undoMultiple(undone, manager.get())
+        if later == "a new index":
+            with pytest.raises(UndoError, match="raftstorage undo"):
+                manager.commit()
+            manager.abort()
+            db.undo(*undone)
+        else:
+            manager.commit()
+        with db.transaction() as connection:
+            assert connection.root.things.find(size=1).one().n == 1
+            assert connection.root.things.check() == []
 
 
 def test_a_tool_can_rename_the_classes_in_a_member(connection):
