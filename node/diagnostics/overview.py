@@ -225,7 +225,7 @@ def _build_row(node_id: int, status: NodeStatus, leader: pb.StatusReply | None) 
         [
             name,
             address,
-            reply.role,
+            "former leader" if reply.role == "leader" and reply is not leader else reply.role,
             f"{behind[0].lag_seconds:.1f}" if behind else NO_VALUE,
             f"{behind[0].lag_entries:,}" if behind else NO_VALUE,
             _format_rate(reply.activity.loads),

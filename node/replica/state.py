@@ -84,7 +84,7 @@ class Listeners:
     """The listener lists that both the driver and its view for one database have."""
 
     def __init__(self) -> None:
-        #: The number of transactions applied since the node started.
+        #: The number of transactions applied since the node started, without those that its log had by then.
         self.transactions = 0
         #: Called on the loop immediately after entries are applied, before any other callback can run.
         self.on_applied: list[AppliedListener] = []
@@ -100,19 +100,23 @@ class Listeners:
         #: Called when a snapshot has replaced the state of the databases.
         self.on_installed: list[Callable[[], None]] = []
 
-    def notify_applied(self, applied: Sequence[tuple[Entry, ApplyResult]]) -> int:
-        """Call the listeners for newly applied entries, and return the number of new transactions."""
+    def notify_applied(self, applied: Sequence[tuple[Entry, ApplyResult]], replayed_index: int = 0) -> int:
+        """Call the listeners for newly applied entries, and return the number of new transactions.
+
+        The entries up to `replayed_index` are not new: a restart applies them again.
+        """
         for listener in tuple(self.on_applied):  # iterate over a copy: a listener may remove itself
             listener(applied)
         transactions = others = 0
-        for _, outcome in applied:
+        for entry, outcome in applied:
+            is_new = entry.index > replayed_index
             if outcome.tid is None:
                 others += 1
-                if outcome.participants:
+                if outcome.participants and is_new:
                     transactions += sum(
                         each.tid is not None and not each.is_duplicate for _, each in outcome.participants
                     )
-            elif not outcome.is_duplicate:
+            elif is_new and not outcome.is_duplicate:
                 transactions += 1
         if others:
             for listener in self.on_others_applied:

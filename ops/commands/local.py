@@ -92,6 +92,7 @@ def _print_connection_hint(cluster: LocalCluster, console: Console) -> None:
 
 def _format_serve_command(cluster: LocalCluster, blob_store: str, i: int) -> str:
     words = ["raftstorage", "serve", "--dir", str(cluster.node_directory(i)), "--listen", cluster.address(i)]
+    words += ["--metrics", cluster.metrics_address(i)]
     if cluster.certificates is not None:
         words += ["--tls", str(cluster.certificates.node)]
     if blob_store:

@@ -7,7 +7,7 @@ import hmac
 import json
 import os
 import time
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from contextvars import copy_context
 from dataclasses import asdict, replace
@@ -17,7 +17,7 @@ import grpc
 import grpc.aio
 from raftstorage.node.diagnostics.overview import build_overview
 from raftstorage.node.diagnostics.problems import format_problem
-from raftstorage.node.diagnostics.status import NodeStatus
+from raftstorage.node.diagnostics.status import NodeStatus, list_replies, list_voters
 from raftstorage.node.rpc.admin_client import connect_admin
 from raftstorage.proto import admin_pb2 as pb
 from raftstorage.proto.sites import SITE_SUBSCRIBER_PREFIX
@@ -67,6 +67,7 @@ class ClusterMonitor:
         self._statuses: dict[tuple[int, str], tuple[float, NodeStatus]] = {}
         self._idle_timer: asyncio.TimerHandle | None = None
         self._document: asyncio.Task[bytes] | None = None
+        self._situation: tuple[int, int, set[int]] | None = None
         self._built_at = 0.0  # loop time at which `_document` was built
 
     def document(self) -> bytes:
@@ -108,14 +109,24 @@ class ClusterMonitor:
         self._idle_timer = self._loop.call_later(IDLE_TIMEOUT_SECONDS, self._stop_polling)
         members = dict(self._members())
         address = members.pop(self._node_id, "")
+        self._discard_outdated(await self._own_status())
         await self._update_pollers(members)
         own = NodeStatus(address, await self._own_status())
         now = self._loop.time()
         statuses = [own, *(replace(status, age=now - at) for at, status in self._statuses.values())]
         shown = statuses if self._show_details else [_redact(status) for status in statuses]
         document = {"node": self._node_id, **asdict(build_overview(shown, time.time()))}
+        if _is_cut_off(statuses):  # the other nodes may have a leader, and be healthy
+            document |= {"health": "unknown", "title": f"node {self._node_id} cannot reach any other node"}
         self._built_at = self._loop.time()
         return json.dumps(document, separators=(",", ":")).encode()
+
+    def _discard_outdated(self, own: pb.StatusReply) -> None:
+        """Discard the other nodes' statuses after an election or a lost connection, to read them again."""
+        situation = own.term, own.leader_id, {peer.node_id for peer in own.peers if peer.connected}
+        if situation != self._situation:
+            self._situation = situation
+            self._stop_polling()
 
     async def _update_pollers(self, members: Mapping[int, str]) -> None:
         """Start and stop pollers so that exactly `members` are polled.
@@ -154,6 +165,12 @@ class ClusterMonitor:
                 self._record_status(NodeStatus(address, None, reason, node_id=node_id))
                 answered.set()
             await asyncio.sleep(POLL_INTERVAL_SECONDS)
+
+
+def _is_cut_off(statuses: Sequence[NodeStatus]) -> bool:
+    """Return whether only this node, whose status is the first, has responded although there are other voters."""
+    replies = list_replies(statuses)
+    return len(replies) == 1 and bool(list_voters(replies[0]) - {replies[0].node_id})
 
 
 def _redact(status: NodeStatus) -> NodeStatus:

@@ -14,8 +14,10 @@ import sys
 from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
+from urllib.request import urlopen
 
 import pytest
+from raftstorage.client import open as open_database
 from raftstorage.ops.local import LocalCluster
 from raftstorage.proto import SOFTWARE_VERSION
 
@@ -123,12 +125,25 @@ def test_page_updates_automatically_when_nodes_fail(
 
         wait_for(shows_all_events, "the election and the lost connection", SECONDS)
 
+        assert list(roles().values()).count("leader") == 1
+
+        # The page's node is alive, but cannot know what the others do.
+        cluster.kill(3 - dead - survivor)
+        wait_for(
+            lambda: browser.run(TITLE).startswith(f"unknown: node {survivor + 1} cannot reach"),
+            "the headline",
+            SECONDS,
+        )
+
         cluster.kill(survivor)
         wait_for(
             lambda: browser.run("document.body.className") == "stale", "the page to be marked as stale", SECONDS
         )
         warning = browser.run("document.getElementById('stale').textContent")
         assert warning.startswith(f"Node {survivor + 1} is not responding. Showing its last state, from ")
+        assert browser.run(TITLE) == f"unknown: node {survivor + 1} is not responding"
+        axis = "drawChart({commits: Array(300).fill(1), events: []}); document.querySelector('#chart').textContent"
+        assert re.findall(r"([\d.]+) min", browser.run(axis)) == ["5", "4", "3", "2", "1"]
         cluster.start_all()
         wait_for(
             lambda: browser.run("document.body.className") == "",
@@ -156,3 +171,16 @@ def test_top_follows_a_failover(shared_cluster: LocalCluster, wait_for: Callable
     with Terminal(cluster.addresses) as top:  # a new process, whose output has no earlier elections
         top.wait_for("no leader")
         assert top.press(b"q") == 1
+
+
+def test_entries_that_a_restart_replays_are_not_counted_as_commits(start_cluster) -> None:
+    cluster = start_cluster(nodes=1)
+    with open_database(cluster.addresses) as db:
+        for number in range(21):
+            if number == 20:
+                cluster.kill(0)
+                cluster.start(0)
+            with db.transaction() as connection:
+                connection.root["number"] = number
+    with urlopen(f"http://{cluster.metrics_address(0)}/metrics") as response:
+        assert 'raftstorage_database_commits_total{database="1"} 1.0' in response.read().decode()
