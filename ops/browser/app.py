@@ -25,8 +25,9 @@ from typing import TYPE_CHECKING, Any
 from flask import Flask, Response, render_template
 from raftstorage.client.zodb import POSException
 from raftstorage.node.diagnostics.theme import THEME_CSS
+from raftstorage.ops.browser.history_views import HistoryPages
 from raftstorage.ops.browser.source import NotFound, ReferenceIndex, Source
-from raftstorage.ops.browser.views import HistoryPages, ObjectPages, ReferencePages
+from raftstorage.ops.browser.views import ObjectPages, ReferencePages
 from raftstorage.ops.inspection.memory_limit import OUT_OF_MEMORY, limit_memory
 from raftstorage.ops.output.errors import CommandError
 
@@ -60,9 +61,11 @@ def create_app(source: Source) -> Flask:
     """Create the WSGI application. It serves only GET requests."""
     app = Flask(__name__, static_folder=None)
     app.jinja_env.trim_blocks = app.jinja_env.lstrip_blocks = True
+    app.jinja_env.finalize = _escape_surrogates
+    app.before_request(source.clear_cache)
     app.context_processor(lambda: {"database": source.name})
     referring = ReferenceIndex(source.storage)
-    objects, references = ObjectPages(source), ReferencePages(source, referring)
+    objects, references = ObjectPages(source, referring), ReferencePages(source, referring)
     history = HistoryPages(source, referring)
     for rule, page in (
         ("/", objects.root),
@@ -80,6 +83,11 @@ def create_app(source: Source) -> Flask:
         app.register_error_handler(error, render_error)
     app.register_error_handler(404, render_not_found)
     return app
+
+
+def _escape_surrogates(value: Any) -> Any:
+    """Escape lone surrogates, which a pickle can hold in any name, and which UTF-8 cannot encode."""
+    return value.encode(errors="backslashreplace").decode() if type(value) is str else value
 
 
 def style() -> Response:

@@ -160,8 +160,7 @@ def is_child_or_next_leaf(state: Any, oid: str) -> bool:
 class Tree:
     """A read-only BTree whose nodes are loaded on demand.
 
-    `load` returns the state of a referenced object, or None if the object does not exist. `prefetch` is called
-    with references that are about to be loaded.
+    `load` returns the state of a referenced node. `prefetch` is called with the nodes that will be loaded next.
     """
 
     def __init__(
@@ -192,8 +191,10 @@ class Tree:
 
     def _load_child(self, reference: Reference, level: int) -> Node:
         self._loads_left -= 1
-        if self._loads_left < 0 or level > _MAX_LEVELS:
-            raise ValueError("corrupt BTree: depth or node limit exceeded (possible cycle)")
+        if level > _MAX_LEVELS:
+            raise ValueError("corrupt BTree: depth limit exceeded (possible cycle)")
+        if self._loads_left < 0:
+            raise ValueError(f"cannot search more than {_MAX_LOADS:,} nodes of a large or corrupt BTree")
         return self._parse_node(reference.class_name, self._load_state(reference))
 
     # ---- items -------------------------------------------------------------------------------------------
@@ -238,7 +239,11 @@ class Tree:
         return (*found, bisect_left(keys, True, key=lambda key: not is_key_less(key, target)))
 
     def first_key(self) -> Any:
-        return next((item.key for item in self.items()), None)
+        """Return the first key that is not None, which shows the type of the keys."""
+        return next((item.key for item in self.items() if item.key is not None), None)
+
+    def as_element(self, item: Item) -> Element:
+        return Element("", None, item.key) if self.is_set else Element("[", item.key, item.value)
 
     # ---- size --------------------------------------------------------------------------------------------
 

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import threading
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import AbstractContextManager, ExitStack
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from flask import Flask, render_template, request
 from raftstorage.client.zodb import POSException
 from raftstorage.ops.browser.app import create_app
 from raftstorage.ops.browser.source import Source
+from raftstorage.ops.output.errors import CommandError
 from werkzeug.exceptions import BadGateway
 
 if TYPE_CHECKING:
@@ -22,46 +23,73 @@ _PREFIX = "/database/"
 _BASE_KEY = "raftstorage.base"
 
 
-class DatabaseSwitch(ExitStack):
-    """A WSGI application with the pages of `first` at the top, and those of each of `names` below /database/NAME.
+class _OpenDatabase(NamedTuple):
+    database_id: str | None
+    app: Flask
+    resources: ExitStack
 
-    `open_storage` opens a database by name. Closing this object closes those databases.
+
+class DatabaseSwitch:
+    """A WSGI application with the pages of the database `first` at the top, and of each one below /database/NAME.
+
+    A name can come to mean another database, so each request looks up the id that has the name.
+
+    Args:
+        first: The name of the database that the command was given.
+        list_ids: Returns the ids of the cluster's databases by name, or nothing if no node responds.
+        open_storage: Opens a database by name.
     """
 
     def __init__(
-        self, first: Source, names: Sequence[str], open_storage: Callable[[str], AbstractContextManager[Any]]
+        self,
+        first: str,
+        list_ids: Callable[[], Mapping[str, str]],
+        open_storage: Callable[[str], AbstractContextManager[Any]],
     ) -> None:
-        super().__init__()
-        self._names = names
+        self._first = first
+        self._list_ids = list_ids
         self._open_storage = open_storage
-        self._first = self._create_app(first)
-        self._apps: dict[str, Flask] = {}
+        self._ids = list_ids()
+        self._opened: dict[str, _OpenDatabase] = {}
         self._lock = threading.Lock()
+        self._get_app(first)  # the command fails if its own database cannot be opened
+
+    def close(self) -> None:
+        for database in self._opened.values():
+            database.resources.close()
 
     def __call__(self, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
         base, path = environ["SCRIPT_NAME"], environ["PATH_INFO"]
         environ = environ | {_BASE_KEY: base}
+        self._ids = self._list_ids() or self._ids
         name, _, rest = path.removeprefix(_PREFIX).partition("/")
-        if not path.startswith(_PREFIX) or name not in self._names:
-            return self._first(environ, start_response)
+        if path.startswith(_PREFIX) and name in self._ids:
+            environ |= {"SCRIPT_NAME": f"{base}{_PREFIX}{name}", "PATH_INFO": f"/{rest}"}
+        else:
+            name = self._first
         try:
             app = self._get_app(name)
-        except (POSException.POSError, OSError) as error:
+        except (POSException.POSError, OSError, CommandError) as error:
             return BadGateway(f"cannot open the database {name}: {error}")(environ, start_response)
-        return app(environ | {"SCRIPT_NAME": f"{base}{_PREFIX}{name}", "PATH_INFO": f"/{rest}"}, start_response)
+        return app(environ, start_response)
 
     def _get_app(self, name: str) -> Flask:
         with self._lock:
-            if name not in self._apps:
-                self._apps[name] = self._create_app(Source(self.enter_context(self._open_storage(name))))
-            return self._apps[name]
+            database_id = self._ids.get(name)
+            if name in self._opened and self._opened[name].database_id != database_id:
+                self._opened.pop(name).resources.close()
+            if name not in self._opened:
+                with ExitStack() as resources:
+                    app = self._create_app(Source(resources.enter_context(self._open_storage(name))))
+                    self._opened[name] = _OpenDatabase(database_id, app, resources.pop_all())
+            return self._opened[name].app
 
     def _create_app(self, source: Source) -> Flask:
         app = create_app(source)
         app.add_url_rule("/databases", "databases", self._list_databases, methods=["GET"])
-        app.context_processor(lambda: {"has_databases": True})
+        app.context_processor(lambda: {"has_databases": len(self._ids) > 1})
         return app
 
     def _list_databases(self) -> str:
         base = request.environ[_BASE_KEY]
-        return render_template("databases.html", urls={name: f"{base}{_PREFIX}{name}/" for name in self._names})
+        return render_template("databases.html", urls={name: f"{base}{_PREFIX}{name}/" for name in self._ids})

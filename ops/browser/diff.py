@@ -2,28 +2,29 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from difflib import SequenceMatcher
 from itertools import chain, islice
 from typing import Any, NamedTuple
 
 from raftstorage.ops.browser.btrees import Contents, children_of, extract_contents
-from raftstorage.ops.browser.values import Comparator, Element, get_elements, hashable_key, is_set, to_python
+from raftstorage.ops.browser.values import (
+    NOTHING,
+    Comparator,
+    Element,
+    get_elements,
+    hashable_key,
+    is_set,
+    to_python,
+)
 from raftstorage.ops.inspection.pickle_reader import SET, Instance, Pairs, RecordSummary
 
 #: The maximum number of changes computed for one object. A page shows fewer.
-MAX_CHANGES = 1000
+MAX_CHANGES = 20_000
 #: Texts with more lines than this are not compared line by line.
 _MAX_DIFF_LINES = 500
 #: Characters of context shown around a change, and the maximum length of one `TextSpan`.
 _CONTEXT_CHARS, _MAX_SPAN_CHARS = 30, 2000
-
-
-class Nothing:
-    """The type of `NOTHING`, which marks an absent value."""
-
-
-NOTHING = Nothing()
 
 
 class Change(NamedTuple):
@@ -38,26 +39,43 @@ class Change(NamedTuple):
     new: Any
 
 
-def diff_records(old: Sequence[RecordSummary | None], new: Sequence[RecordSummary | None]) -> list[Change]:
+def diff_records(old: Sequence[RecordSummary], new: Sequence[RecordSummary]) -> list[Change]:
     """Return up to MAX_CHANGES changes between two revisions, by attribute, key and index.
 
-    `old` and `new` each hold either one record, or several nodes of one BTree. A record is None if it does not
-    exist. Raises ComparisonTooLarge if the records are too large to compare.
+    `old` and `new` each hold one record, several nodes of one BTree, or nothing. Raises ComparisonTooLarge if the
+    records are too large to compare.
     """
     before, now = _merge_contents(old), _merge_contents(new)
-    if not any(old):
-        return [Change(part.step, NOTHING, part.value) for part in (now.elements() or ())[:MAX_CHANGES]]
-    if not any(new):
-        return []
+    if not _list_leaves(old):
+        return _list_all(now, lambda step, value: Change(step, NOTHING, value))
+    if not _list_leaves(new):
+        return _list_all(before, lambda step, value: Change(step, value, NOTHING))
     comparator = Comparator()
     in_old, in_new = (get_elements(each.attributes, is_state=True) or () for each in (before, now))
     in_items = _diff_values(before.items, now.items, "", comparator)
     return list(islice(chain(in_items, _diff_by_key(in_old, in_new, "", comparator)), MAX_CHANGES))
 
 
-def _merge_contents(records: Sequence[RecordSummary | None]) -> Contents:
+def diff_value(old: Any, new: Any) -> list[Change]:
+    """Like `diff_records`, for two values, which may be NOTHING."""
+    return list(islice(_diff_values(old, new, "", Comparator()), MAX_CHANGES))
+
+
+def _list_all(contents: Contents, create_change: Callable[[str, Any], Change]) -> list[Change]:
+    elements = contents.elements()
+    if elements is None:
+        return [create_change("", contents.items)]
+    return [create_change(each.step, each.value) for each in elements[:MAX_CHANGES]]
+
+
+def _list_leaves(records: Sequence[RecordSummary]) -> list[RecordSummary]:
+    """Return the records that have contents of their own, unlike a BTree's interior nodes and empty root."""
+    return [each for each in records if each.state is not None and not children_of(each.state)]
+
+
+def _merge_contents(records: Sequence[RecordSummary]) -> Contents:
     """Merge the items of all leaves among `records`, because a leaf may have been split or removed."""
-    found = [extract_contents(each) for each in records if each and not children_of(each.state)]
+    found = [extract_contents(each) for each in _list_leaves(records)]
     if len(found) == 1:
         return found[0]
     items = [part for each in found for part in each.elements() or ()]
@@ -72,7 +90,7 @@ def _diff_values(old: Any, new: Any, step: str, comparator: Comparator) -> Itera
         return
     if isinstance(old, Pairs) and isinstance(new, Pairs):
         yield from _diff_by_key(get_elements(old) or [], get_elements(new) or [], step, comparator)
-    elif is_set(old) and is_set(new):
+    elif is_set(old) and is_set(new) and old.maker == new.maker:
         yield from _diff_sets(old.items, new.items, step)
     elif type(old) is type(new) and isinstance(old, list | tuple):
         yield from _diff_sequences(old, new, step, comparator)
@@ -86,9 +104,9 @@ def _diff_values(old: Any, new: Any, step: str, comparator: Comparator) -> Itera
 def _diff_by_key(
     old: Sequence[Element], new: Sequence[Element], step: str, comparator: Comparator
 ) -> Iterator[Change]:
-    left = {hashable_key(part.key): part for part in old}
+    left = {(part.accessor, hashable_key(part.key)): part for part in old}
     for part in new:
-        earlier = left.pop(hashable_key(part.key), None)
+        earlier = left.pop((part.accessor, hashable_key(part.key)), None)
         if earlier is None:
             yield Change(step + part.step, NOTHING, part.value)
         else:

@@ -7,17 +7,18 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from itertools import islice
 from typing import Any
 
 from raftstorage.ops.browser.btrees import Item, Position, Size, Tree
+from raftstorage.ops.browser.keys import create_token
 from raftstorage.ops.browser.render import RenderedValue, format_label
-from raftstorage.ops.browser.search import parse_key
+from raftstorage.ops.browser.search import is_key_less, parse_keys
 from raftstorage.ops.browser.snapshot import MAX_SUMMARIZED_BYTES, Snapshot, plain_attributes
 from raftstorage.ops.browser.source import Revision
 from raftstorage.ops.browser.urls import Location, location_url
-from raftstorage.ops.browser.values import Element, format_value
+from raftstorage.ops.browser.values import Element, format_key, format_value
 from raftstorage.ops.inspection.pickle_reader import Reference
 
 PAGE_SIZE = 50
@@ -38,7 +39,7 @@ class Listing:
         earlier: The position that identifies the previous page. Empty on the first page.
         later: The position at which the next page starts. Empty on the last page.
         is_sorted: True if the user can jump to a key. Otherwise the user can filter the items by text.
-        error: The reason why a jump to a key failed.
+        error: Why the page does not start at the requested key.
     """
 
     size: Size
@@ -47,7 +48,6 @@ class Listing:
     later: str = ""
     is_sorted: bool = False
     error: str = ""
-    positions: Sequence[Position] = field(default_factory=list)  # one for each element
 
 
 def paginate_elements(elements: Sequence[Element], begin: str, query: str) -> Listing:
@@ -67,7 +67,6 @@ def paginate_elements(elements: Sequence[Element], begin: str, query: str) -> Li
         [elements[number] for number in shown],
         str(max(0, first - PAGE_SIZE)) if first else "",
         str(first + PAGE_SIZE) if first + PAGE_SIZE < len(numbers) else "",
-        positions=[(number,) for number in shown],
     )
 
 
@@ -85,7 +84,7 @@ def paginate_tree(tree: Tree, begin: str, before: str, query: str) -> Listing:
     position = _parse_position(begin)
     if query:
         try:
-            position = tree.find(parse_key(query, tree.first_key()))
+            position, found.error = _find_typed_key(tree, query)
         except ValueError as error:
             found.error = str(error)
     items: list[Item]
@@ -96,10 +95,7 @@ def paginate_tree(tree: Tree, begin: str, before: str, query: str) -> Listing:
             items = list(islice(tree.items(), PAGE_SIZE))
     else:
         items = list(islice(tree.items(position), PAGE_SIZE))
-    found.elements = [
-        Element("" if tree.is_set else "[", each.key, each.key if tree.is_set else each.value) for each in items
-    ]
-    found.positions = [each.position for each in items]
+    found.elements = [tree.as_element(each) for each in items]
     if items:
         if next(tree.items(items[0].position, backwards=True), None) is not None:
             found.earlier = _format_position(items[0].position)
@@ -108,6 +104,17 @@ def paginate_tree(tree: Tree, begin: str, before: str, query: str) -> Listing:
     elif next(tree.items((), backwards=True), None) is not None:
         found.earlier = END
     return found
+
+
+def _find_typed_key(tree: Tree, query: str) -> tuple[Position, str]:
+    """Return the position of the typed key, and a message if the key is absent. Raises ValueError."""
+    keys = parse_keys(query, tree.first_key())
+    for key in keys:
+        position = tree.find(key)
+        item = next(tree.items(position), None)
+        if item is not None and not is_key_less(key, item.key):
+            return position, ""
+    return tree.find(keys[0]), f"There is no such key: {format_key(keys[0])}. These keys follow it."
 
 
 def _parse_position(words: str) -> Position:
@@ -122,7 +129,7 @@ def _format_position(position: Position) -> str:
 
 @dataclass(slots=True)
 class Row:
-    """A row of a listing. If the value is an object, `url` is its page and `cells` holds its attributes."""
+    """A row of a listing. `url` is the value's page. If the value is an object, `cells` holds its attributes."""
 
     key: str
     value: RenderedValue
@@ -145,10 +152,11 @@ def build_table(
     columns = _choose_columns(objects, key)
     renderer = view.renderer(location)
     rows = []
-    for number, (part, position) in enumerate(zip(listing.elements, listing.positions, strict=True)):
-        alone = location_url(location.descend(location.oid, (*location.element_path, *position), part.step))
+    for number, part in enumerate(listing.elements):
+        token = create_token(part, is_in_tree=listing.is_sorted)
+        alone = location_url(location.descend(location.oid, (*location.element_path, token), part.step))
         row = Row(format_label(part), renderer.render(part.value, part.step, alone))
-        row.url = row.value.url
+        row.url = row.value.url or alone
         if columns:
             target = location.descend(bytes.fromhex(part.value.oid), (), part.step)
             row.cells = _render_cells(view, target, objects[number], columns)

@@ -8,17 +8,21 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from datetime import UTC, date, datetime
+from datetime import UTC, date, datetime, timedelta
 from datetime import time as clock
+from decimal import Decimal
 from typing import Any
+from uuid import UUID
 
 from raftstorage.ops.browser.values import (
     Element,
     class_name,
+    escape_text,
     find_path,
+    format_key,
+    format_time,
     format_value,
     get_elements,
-    is_set,
     to_python,
 )
 from raftstorage.ops.inspection.pickle_reader import Global, Instance, Pairs, Reference
@@ -43,6 +47,7 @@ class RenderedValue:
         summary: A one-line summary of the linked object.
         omitted: The number of elements, characters or bytes that are not shown.
         full_url: The page that shows the complete value.
+        type_name: The value's type, if its text could also stand for another type.
     """
 
     kind: str
@@ -53,6 +58,7 @@ class RenderedValue:
     children: Sequence[tuple[str, RenderedValue]] = field(default_factory=list)
     omitted: int = 0
     full_url: str = ""
+    type_name: str = ""
 
 
 class ValueRenderer:
@@ -75,23 +81,27 @@ class ValueRenderer:
             case Reference():
                 return self._render_reference(value, step)
             case str():
-                return RenderedValue(
-                    "text", value[:MAX_TEXT_CHARS], omitted=max(0, len(value) - MAX_TEXT_CHARS), full_url=full_url
-                )
+                text = escape_text(value[:MAX_TEXT_CHARS])
+                return RenderedValue("text", text, omitted=max(0, len(value) - MAX_TEXT_CHARS), full_url=full_url)
             case bytes():
-                text = format_value(value[:_MAX_SHOWN_BYTES], 4 * _MAX_SHOWN_BYTES)
+                text = repr(value[:_MAX_SHOWN_BYTES])
                 return RenderedValue(
                     "bytes", text, omitted=max(0, len(value) - _MAX_SHOWN_BYTES), full_url=full_url
                 )
-            case datetime():
-                return RenderedValue("time", value.isoformat(" "), title="" if value.tzinfo else "no time zone")
-            case date() | clock():
+            case datetime() | clock():
+                return RenderedValue("time", format_time(value), title="" if value.tzinfo else "no time zone")
+            case date():
                 return RenderedValue("time", value.isoformat())
+            case Decimal() | UUID() | timedelta():
+                return RenderedValue("number", str(value), type_name=type(value).__name__)
             case bool() | None | Global():
                 return RenderedValue("plain", format_value(value))
         elements = get_elements(value)
         if elements is None:
-            return RenderedValue("number", format_value(value, 200))
+            text = format_value(value, MAX_TEXT_CHARS)
+            return (
+                RenderedValue("plain", text, full_url=full_url) if "…" in text else RenderedValue("number", text)
+            )
         return self._render_group(value, elements, step, full_url, depth)
 
     def _render_reference(self, value: Reference, step: str) -> RenderedValue:
@@ -106,7 +116,7 @@ class ValueRenderer:
         self, value: Any, elements: Sequence[Element], step: str, full_url: str, depth: int
     ) -> RenderedValue:
         line = format_value(value, _MAX_INLINE_CHARS)
-        if len(line) < _MAX_INLINE_CHARS and not _has_reference(elements):
+        if "…" not in line and not _has_reference(elements):
             return RenderedValue("plain", line)
         if depth == MAX_DEPTH:
             return RenderedValue("plain", line, full_url=full_url)
@@ -119,7 +129,7 @@ class ValueRenderer:
             for part in elements[:MAX_NESTED_ELEMENTS]
         ]
         return RenderedValue(
-            "group", _type_name(value), children=shown, omitted=len(elements) - len(shown), full_url=full_url
+            "group", name_type(value), children=shown, omitted=len(elements) - len(shown), full_url=full_url
         )
 
 
@@ -128,18 +138,18 @@ def _has_reference(elements: Sequence[Element]) -> bool:
     return find_path(elements, lambda value: isinstance(value, Reference)) is not None
 
 
-def _type_name(value: Any) -> str:
-    if is_set(value):
-        return "set"
+def name_type(value: Any) -> str:
+    value = to_python(value)
     if isinstance(value, Instance):
         return class_name(value.maker.path) if isinstance(value.maker, Global) else "?"
     return "dict" if isinstance(value, Pairs) else type(value).__name__
 
 
 def format_label(part: Element) -> str:
-    if part.key is None:
-        return ""
-    return part.key if part.accessor != "[" and isinstance(part.key, str) else format_value(part.key)
+    if not part.accessor:
+        return str(part.key or "")  # such as "argument 1". A set's member has no label.
+    is_name = part.accessor == "." and isinstance(part.key, str) and part.key.isidentifier()
+    return str(part.key) if is_name else format_key(part.key)
 
 
 @dataclass(frozen=True, slots=True)

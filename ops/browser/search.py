@@ -5,6 +5,7 @@ No application class is imported.
 
 from __future__ import annotations
 
+import ast
 import re
 import threading
 from collections.abc import Callable, Iterable, Sequence
@@ -23,7 +24,7 @@ from raftstorage.client.collections import at_least, at_most, between, starts_wi
 from raftstorage.client.collections.declared import TEXTS
 from raftstorage.client.zodb import POSException
 from raftstorage.ops.browser.source import Source
-from raftstorage.ops.browser.values import parse_decimal, to_python
+from raftstorage.ops.browser.values import format_key, parse_decimal, to_python
 from raftstorage.ops.inspection.allowed_classes import COLLECTION_CLASSES
 from raftstorage.proto.tids import parse_oid
 
@@ -40,7 +41,8 @@ _LABEL_SAMPLE_MEMBERS = 50
 #: The signature of `Snapshot.referenced_labels`.
 ReadLabels = Callable[[Sequence[bytes], str], dict[bytes, str]]
 
-_SCALARS = (type(None), bool, int, float, str, bytes, date, time, timedelta, Decimal, UUID)
+#: The types of keys whose order is known.
+SCALARS = (type(None), bool, int, float, str, bytes, date, time, timedelta, Decimal, UUID)
 
 
 @dataclass(frozen=True, slots=True)
@@ -196,7 +198,8 @@ def _parse_enums(typed_text: str) -> list[Any]:
 
 
 #: Kinds of values that have no ordering, and so cannot bound a range.
-_UNORDERED = frozenset({"none", "object"})
+_UNORDERED = frozenset({"constant", "object"})
+_CONSTANTS = {"None": None, "True": True, "False": False}
 
 
 def _parse_ranges(typed_text: str, connection: Any) -> dict[str, tuple[Any, Any]]:
@@ -205,9 +208,12 @@ def _parse_ranges(typed_text: str, connection: Any) -> dict[str, tuple[Any, Any]
     For example, "1990" is a string, a number, and all the days of that year.
     """
     found: dict[str, tuple[Any, Any]] = {"text": (typed_text, typed_text)}
+    if (unquoted := _unquote(typed_text)) != typed_text:
+        found["quoted text"] = unquoted, unquoted
+    digits = typed_text.replace(",", "").replace("_", "")
     with suppress(ValueError):
-        number = float(typed_text.replace(",", "").replace("_", ""))
-        found["number"] = (int(number) if number.is_integer() else number,) * 2
+        found["number"] = (float(digits),) * 2
+        found["number"] = (int(digits),) * 2  # a float would round a large integer
     with suppress(ValueError, ArithmeticError):  # Decimal("19.99") is not equal to the float 19.99
         exact = parse_decimal(typed_text.replace(",", ""))
         if exact.is_finite():
@@ -216,8 +222,8 @@ def _parse_ranges(typed_text: str, connection: Any) -> dict[str, tuple[Any, Any]
         found["time"] = days
     with suppress(ValueError):
         found["id"] = (UUID(typed_text),) * 2
-    if typed_text == "None":
-        found["none"] = None, None
+    if typed_text in _CONSTANTS:
+        found["constant"] = (_CONSTANTS[typed_text],) * 2
     if typed_text.startswith("0x"):
         with suppress(ValueError, POSException.POSKeyError):
             found["object"] = (connection.get(parse_oid(typed_text)),) * 2
@@ -237,17 +243,34 @@ def _parse_date_range(typed_text: str) -> tuple[date, date] | None:
     return None
 
 
+def parse_keys(typed_text: str, example: Any) -> list[Any]:
+    """Return the keys that user input can mean in a tree with the key `example`, the most likely key first.
+
+    Raises ValueError if it can mean none.
+    """
+    keys: list[Any] = []
+    with suppress(ValueError, SyntaxError, MemoryError, RecursionError, TypeError):
+        literal = ast.literal_eval(typed_text.strip())  # the form that a page shows
+        if literal is None or type(literal) is type(example):
+            keys.append(literal)
+    if isinstance(example, str):
+        return [*keys, typed_text] if keys != [None] else [typed_text, None]
+    with suppress(ValueError, ArithmeticError):
+        keys.append(parse_key(typed_text, example))
+    if not keys:
+        raise ValueError(f"there is no such key: the keys here have the form {format_key(example)}")
+    return keys
+
+
 def parse_key(typed_text: str, example: Any) -> Any:
     """Parse user input as a key of the same type as `example`. Raises ValueError if that is not possible."""
     example = to_python(example)
-    typed_text = typed_text.strip() if not isinstance(example, str) else typed_text
+    if isinstance(example, str):
+        return typed_text
+    typed_text = re.sub(r"^\w+\('(.*)'\)$", r"\1", typed_text.strip())  # a page shows Decimal('1.5')
     match example:
-        case str():
-            return typed_text
-        case bool() | None:
-            raise ValueError("cannot jump to a key of this type")
         case int():
-            return int(typed_text.replace(",", "").replace("_", ""), 0) if typed_text else 0
+            return int(typed_text.replace(",", ""), 16 if typed_text.startswith("0x") else 10)
         case float():
             return float(typed_text)
         case bytes():
@@ -287,7 +310,7 @@ def is_key_less(one: Any, other: Any) -> bool:
         return len(one) < len(other)
     if one is None or other is None:  # None sorts first in a BTree
         return one is None and other is not None
-    if not isinstance(one, _SCALARS) or not isinstance(other, _SCALARS):
+    if not isinstance(one, SCALARS) or not isinstance(other, SCALARS):
         raise ValueError("cannot jump to a key: the browser does not know how this tree's keys are ordered")
     try:
         return bool(one < other)  # type: ignore[operator]

@@ -20,10 +20,11 @@ from raftstorage.ops.browser.btrees import (
     is_tree,
 )
 from raftstorage.ops.browser.render import ValueRenderer
-from raftstorage.ops.browser.source import Revision, Source
+from raftstorage.ops.browser.source import NotFound, Revision, Source
 from raftstorage.ops.browser.urls import Location, location_url, object_location
 from raftstorage.ops.browser.values import (
     find_path,
+    format_key,
     format_value,
     get_attribute,
     get_attributes,
@@ -44,14 +45,25 @@ MAX_SUMMARIZED_BYTES = 100_000
 
 
 class Snapshot:
-    """The database as of transaction `at`."""
+    """The database as of transaction `at`. `loaded_nodes` lists the nodes that its trees have loaded."""
 
     def __init__(self, source: Source, at: bytes) -> None:
         self.source, self.at = source, at
+        self.loaded_nodes: list[Revision] = []
 
     def find(self, oid: bytes | str) -> Revision | None:
         """Return an object's revision, or None if it does not exist. `oid` may also be a hex string."""
         return self.source.find(bytes.fromhex(oid) if isinstance(oid, str) else oid, self.at)
+
+    def load_node(self, reference: Reference) -> Revision:
+        """Return a node of a BTree. Raises NotFound if it is missing or unreadable, since it may hold any keys."""
+        node = self.find(reference.oid)
+        if node is None:
+            self.source.require_state(self.at)
+        if node is None or node.record.problem:
+            problem = "does not exist" if node is None else "is unreadable"
+            raise NotFound(f"Not available: the BTree's node 0x{int(reference.oid, 16):x} {problem}.")
+        return node
 
     def tree(self, found: Revision) -> Tree | None:
         """Return the object as a `Tree`, or None if it is not a BTree."""
@@ -60,8 +72,9 @@ class Snapshot:
             return None
 
         def load(reference: Reference) -> Any:
-            child = self.find(reference.oid)
-            return child and child.record.state
+            node = self.load_node(reference)
+            self.loaded_nodes.append(node)
+            return node.record.state
 
         return Tree(record.class_name, record.state, load, lambda some: self.source.prefetch(some, self.at))
 
@@ -82,8 +95,13 @@ class Snapshot:
         if found.size > MAX_SUMMARIZED_BYTES:
             return format_count(found.size, "byte")
         record = found.record
+        if record.problem:
+            return "unreadable"
         if (tree := self.tree(found)) is not None:
-            return str(tree.size(_MAX_SUMMARY_LEAVES))
+            try:
+                return str(tree.size(_MAX_SUMMARY_LEAVES))
+            except (NotFound, ValueError):
+                return "unreadable"
         elements = extract_contents(record).elements()
         if elements is None:
             return format_value(record.state)
@@ -94,10 +112,8 @@ class Snapshot:
             return str(Size(sum(numbers), True))
         if record.class_name in DATA_WRAPPER_CLASSES:
             return str(Size(len(elements), True))
-        return ", ".join(
-            f"{name}={format_value(value, _MAX_ATTRIBUTE_CHARS)}"
-            for name, value in plain_attributes(found)[:_MAX_SUMMARY_ATTRIBUTES]
-        )
+        attributes = plain_attributes(found)[:_MAX_SUMMARY_ATTRIBUTES]
+        return ", ".join(f"{name}={format_value(value, _MAX_ATTRIBUTE_CHARS)}" for name, value in attributes)
 
     def display_name(self, reference: Reference) -> str:
         """Return the label of a referenced object in a table. Empty if the object has none.
@@ -111,7 +127,8 @@ class Snapshot:
         if found.record.class_name in DATA_WRAPPER_CLASSES:
             return format_value(get_attribute(found.record.state, "data"), _MAX_ATTRIBUTE_CHARS)
         texts = (value for _, value in plain_attributes(found) if isinstance(value, str))
-        return next(texts, "")[:_MAX_ATTRIBUTE_CHARS]
+        text = next(texts, "")
+        return text if len(text) <= _MAX_ATTRIBUTE_CHARS else f"{text[:_MAX_ATTRIBUTE_CHARS]}…"
 
     def referenced_labels(self, members: Sequence[bytes], attribute: str) -> dict[bytes, str]:
         """Return the label of each object that one of `members` refers to in `attribute`, by oid."""
@@ -160,7 +177,8 @@ class Snapshot:
         if self.is_index(holder):
             collection = self.find(owner.oid)
             key = get_attribute(collection.record.state, "_key") if collection else None
-            return f"[{format_value(self.member_key(held, key))}]" if key else ""
+            found_key = self.member_key(held, key)
+            return "" if found_key is None else f"[{format_key(found_key)}]"
         elements = extract_contents(record).elements() or ()
         return find_path(elements, lambda value: isinstance(value, Reference) and value.oid == held.hex()) or ""
 

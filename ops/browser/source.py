@@ -25,6 +25,7 @@ from raftstorage.client.storage.features import StorageFeatures
 from raftstorage.client.zodb import POSException
 from raftstorage.ops.connect.clusters import open_or_connect
 from raftstorage.ops.inspection.log import TransactionFilter, latest_transactions, revisions_of
+from raftstorage.ops.inspection.packs import explain_packed_state
 from raftstorage.ops.inspection.pickle_reader import RecordSummary, Reference, summarize
 from raftstorage.proto.tids import MAX_TID, Z64, next_tid
 
@@ -33,6 +34,10 @@ from raftstorage.proto.tids import MAX_TID, Z64, next_tid
 _MAX_CACHED_RECORDS, _MAX_CACHED_BYTES = 2000, 8 << 20
 #: The maximum number of a transaction's records to scan when looking up a blob's size.
 _MAX_SCANNED_RECORDS = 1000
+#: In a database with more objects, only a page of references builds the reference index.
+_MAX_AUTO_SCAN_OBJECTS = 20_000
+
+BLOB_CLASS = "ZODB.blob.Blob"
 
 
 class NotFound(Exception):
@@ -88,6 +93,16 @@ class Source:
             self.storage.sync()
         last: bytes = self.storage.lastTransaction()
         return last
+
+    def clear_cache(self) -> None:
+        """Forget the loaded records. A client's cache keeps what a pack removes, and a page must not show that."""
+        if (cache := getattr(self.storage, "cache", None)) is not None:
+            cache.clear()
+
+    def require_state(self, at: bytes) -> None:
+        """Raise NotFound if a pack has removed the state as of the tid `at`."""
+        if reason := explain_packed_state(self.storage, at):
+            raise NotFound(f"Not available: {reason}.")
 
     # ---- objects -----------------------------------------------------------------------------------------
 
@@ -162,16 +177,25 @@ class Source:
     def has_transaction(self, tid: bytes) -> bool:
         return tid != Z64 and next(iter(self.storage.iterator(tid, tid)), None) is not None
 
-    def transaction(self, tid: bytes, first: int, count: int) -> tuple[Any, list[Any]]:
-        """Return a transaction and up to `count` of its records, starting at index `first`.
-
-        Records of collection indexes are skipped. Raises NotFound if the transaction does not exist.
-        """
+    def get_transaction(self, tid: bytes) -> Any:
+        """Return a transaction, which yields its records. Raises NotFound if it does not exist."""
         found = next(iter(self.storage.iterator(tid, tid)), None) if tid != Z64 else None
         if found is None:
             raise NotFound(f"there is no transaction {tid.hex()}; a pack may have removed it")
-        records = (each for each in found if not is_index_record(each.data))
+        return found
+
+    def transaction(self, tid: bytes, first: int, count: int) -> tuple[Any, list[Any]]:
+        """Return a transaction and up to `count` of its records, starting at index `first`.
+
+        A collection's indexes are skipped, but not its members. Raises NotFound if the transaction does not exist.
+        """
+        found = self.get_transaction(tid)
+        records = (each for each in found if not is_index_record(each.data) or _is_member_node(each.data))
         return found, list(islice(records, first, first + count))
+
+
+def _is_member_node(data: bytes) -> bool:
+    return summarize(data).class_name.endswith((".Members", ".MemberLeaf"))
 
 
 class _CountingStorage:
@@ -184,6 +208,9 @@ class _CountingStorage:
     def loadBefore(self, oid: bytes, tid: bytes) -> Any:  # noqa: N802
         self.loads += 1
         return self._storage.loadBefore(oid, tid)
+
+    def __len__(self) -> int:
+        return len(self._storage)
 
     def __getattr__(self, name: str) -> Any:
         return getattr(self._storage, name)
@@ -226,9 +253,10 @@ class ReferenceIndex:
                 return None if self._reader.is_alive() else self._graph
             return self._graph
 
-    def graph_if_built(self) -> ReachabilityGraph | None:
-        """Return the up-to-date reference graph if it has been built already, and otherwise None."""
-        return self.graph() if self._graph is not None else None
+    def graph_if_cheap(self) -> ReachabilityGraph | None:
+        """Return the up-to-date reference graph if it is built already or the database is small, or else None."""
+        is_cheap = self._graph is not None or len(self._storage) <= _MAX_AUTO_SCAN_OBJECTS
+        return self.graph() if is_cheap else None
 
     def _build_graph(self) -> None:
         tid = self._storage.lastTransaction()

@@ -17,13 +17,17 @@ from raftstorage.proto.tids import Z64
 
 #: The maximum number of breadcrumbs in a URL, and of characters in each step.
 _MAX_CRUMBS, _MAX_STEP_CHARS = 12, 80
-_CRUMB = re.compile(r"([0-9a-f]{1,16})((?:\.\d{1,9})*) (.*)", re.DOTALL)
+#: A key in a URL.
+TOKEN_PATTERN = r"-?\d{1,19}|k[0-9a-f]{16}[A-Z2-7]*"  # noqa: S105
+_CRUMB = re.compile(rf"([0-9a-f]{{1,16}})((?:\.(?:{TOKEN_PATTERN}))*) (.*)", re.DOTALL)
 
-#: The path to a nested value: an element index for each level, starting from the object's state.
-ElementPath = tuple[int, ...]
+#: The path to a nested value: a key's token for each level, starting from the object's state. See `keys.py`.
+ElementPath = tuple[str, ...]
 
 #: The number of revisions, objects or references on one page.
 PAGE_SIZE = 20
+#: The number of collection members or transactions on one page.
+LIST_PAGE_SIZE = 50
 _HEX = re.compile(r"[0-9a-f]{1,16}", re.IGNORECASE)
 
 
@@ -36,19 +40,24 @@ class Crumb:
     step: str
 
     def __str__(self) -> str:
-        numbers = "".join(f".{number}" for number in self.element_path)
-        return f"{int.from_bytes(self.oid):x}{numbers} {self.step}"
+        tokens = "".join(f".{token}" for token in self.element_path)
+        return f"{int.from_bytes(self.oid):x}{tokens} {self.step}"
 
     @property
     def name(self) -> str:
         return f"0x{int.from_bytes(self.oid):x}"
 
 
+def _truncate_step(step: str) -> str:
+    text = step.encode(errors="backslashreplace").decode()
+    return text if len(text) <= _MAX_STEP_CHARS else f"{text[: _MAX_STEP_CHARS - 1]}…"
+
+
 def _parse_crumb(text: str) -> Crumb | None:
     found = _CRUMB.fullmatch(text)
     if found is None:
         return None
-    inside = tuple(int(number) for number in found[2].split(".")[1:])
+    inside = tuple(found[2].split(".")[1:])
     return Crumb(int(found[1], 16).to_bytes(8), inside, found[3][:_MAX_STEP_CHARS])
 
 
@@ -76,7 +85,7 @@ class Location:
         for number, crumb in enumerate(self.crumbs):
             if (crumb.oid, crumb.element_path) == (oid, inside):
                 return replace(self, crumbs=self.crumbs[: number + 1])
-        way = [*self.crumbs, Crumb(oid, inside, step[:_MAX_STEP_CHARS])]
+        way = [*self.crumbs, Crumb(oid, inside, _truncate_step(step))]
         return replace(self, crumbs=way[-_MAX_CRUMBS:])
 
     def at_tid(self, at: bytes | None) -> Location:

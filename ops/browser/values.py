@@ -9,13 +9,15 @@ through shared references. Every traversal in this module is therefore bounded.
 
 from __future__ import annotations
 
+import hashlib
 import operator
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
-from datetime import UTC, date, datetime, time, timedelta, timezone
+from datetime import UTC, date, datetime, time, timedelta, timezone, tzinfo
 from decimal import Decimal
 from typing import Any, NamedTuple, overload
 from uuid import UUID
+from zoneinfo import ZoneInfo
 
 from raftstorage.ops.inspection.pickle_reader import FROZENSET, SET, Global, Instance, Pairs, Reference
 
@@ -24,15 +26,38 @@ MAX_STEPS = 100_000
 #: The default width in characters, and the maximum nesting depth, of a value that is formatted on one line.
 DEFAULT_WIDTH = 60
 _MAX_DEPTH = 4
+#: A truncated key shows this many of its last characters.
+_KEY_END_CHARS = 15
 #: Larger integers are described by their bit length, because Python refuses to convert them to strings.
 _MAX_INT_BITS = 8000
+#: A key's fingerprint covers this many of its nested values.
+_MAX_FINGERPRINTED_VALUES = 1000
 
 
-def _decode_timezone(found: Any) -> timezone:
+class Nothing:
+    """The type of `NOTHING`, which marks an absent value."""
+
+
+NOTHING = Nothing()
+
+
+def _decode_timezone(found: Any) -> tzinfo:
     match found:
-        case Instance(maker=Global("datetime.timezone"), arguments=tuple((Instance() as offset, *_))):
+        case Instance(maker=Global("datetime.timezone"), arguments=tuple((Instance() as offset, *name))):
             if _class_path(offset) == "datetime.timedelta":  # any other value could contain the time zone again
-                return timezone(to_python(offset))
+                return timezone(to_python(offset), *name)
+        case Instance(maker=Global("pytz._UTC")):
+            return UTC
+        case Instance(maker=Global("pytz.FixedOffset"), arguments=(int(minutes),)):
+            return timezone(timedelta(minutes=minutes))
+        case Instance(maker=Global("pytz._p"), arguments=(str(zone), int(seconds), _, _)):
+            return timezone(timedelta(seconds=seconds), zone)
+        case Instance(maker=Global("pytz._p"), arguments=(str(zone),)):
+            return ZoneInfo(zone)
+        case Instance(
+            maker=Instance(arguments=(Global("zoneinfo.ZoneInfo"), "_unpickle")), arguments=(str(zone), _)
+        ):
+            return ZoneInfo(zone)
     raise ValueError("unsupported time zone type")
 
 
@@ -93,7 +118,7 @@ def to_python(value: Any) -> Any:
             return _decode_zope_datetime(value)
         if path in _DECODERS:
             return _DECODERS[path](*value.arguments)
-    except (ValueError, TypeError, KeyError, ArithmeticError):
+    except (ValueError, TypeError, KeyError, ArithmeticError, OSError):
         return value
     # Pickle protocols below 4 store a set as a call with a list argument.
     if path in ("builtins.set", "builtins.frozenset", "__builtin__.set", "__builtin__.frozenset"):
@@ -164,7 +189,7 @@ class Element(NamedTuple):
     def step(self) -> str:
         """The Python syntax that accesses this element, such as `.name` or `[3]`."""
         is_name = self.accessor == "." and isinstance(self.key, str) and self.key.isidentifier()
-        return f".{self.key}" if is_name else f"[{format_value(self.key)}]" if self.accessor else ""
+        return f".{self.key}" if is_name else f"[{format_key(self.key)}]" if self.accessor else ""
 
 
 class LazyElements(Sequence[Element]):
@@ -247,10 +272,10 @@ def class_name(path: str) -> str:
 
 
 def format_value(value: Any, width: int = DEFAULT_WIDTH) -> str:
-    """Format a value in Python syntax, truncated to `width` characters."""
+    """Format a value in Python syntax, truncated to `width` characters. "…" marks whatever is left out."""
     found: list[str] = []
     left = width
-    for piece in _format_tokens(value, 0):
+    for piece in _Formatter(width).format(value, 0):
         found.append(piece)
         left -= len(piece)
         if left < 0:
@@ -259,62 +284,123 @@ def format_value(value: Any, width: int = DEFAULT_WIDTH) -> str:
     return whole if len(whole) <= width else f"{whole[: width - 1]}…"
 
 
-def _format_tokens(value: Any, depth: int) -> Iterator[str]:
-    value = to_python(value)
-    if depth > _MAX_DEPTH:
-        yield "…"
-        return
-    match value:
-        case bool() | None:
-            yield repr(value)
-        case int() if value.bit_length() > _MAX_INT_BITS:
-            yield f"an integer of {value.bit_length():,} bits"
-        case str() | bytes():
-            yield repr(value[: 10 * DEFAULT_WIDTH])
-        case datetime() | date() | time() | timedelta() | Decimal() | UUID():
-            yield str(value)
-        case Reference():
-            yield f"{class_name(value.class_name) or 'object'} 0x{value.oid.lstrip('0') or '0'}"
-        case Pairs():
-            yield from _format_items("{}", ((key, each) for key, each in value), depth)
-        case tuple():
-            around = ("(", ",)") if len(value) == 1 else "()"
-            yield from _format_items(around, ((each,) for each in value), depth)
-        case list():
-            yield from _format_items("[]", ((each,) for each in value), depth)
-        case Instance() if is_set(value):
-            yield from _format_items("{}", ((each,) for each in value.items or ()), depth)
-        case Instance(arguments=(Global() as cls, str(name))) if is_enum_member(value):
-            yield f"{class_name(cls.path)}.{name[:DEFAULT_WIDTH]}"
-        case Instance():
-            yield class_name(_class_path(value)) or "?"
-            yield from _format_items("()", (_as_argument(each) for each in _instance_elements(value)), depth, "=")
-        case Global():
-            yield value.path
-        case int() | float() | complex():
-            yield repr(value)
-        case _:
-            yield "?"
+def format_key(key: Any) -> str:
+    """Format a key on one line. A truncated key ends with its fingerprint, so that no two keys look alike."""
+    text = format_value(key)
+    if "…" not in text:
+        return text
+    end = repr(key[-_KEY_END_CHARS:])[1:] if isinstance(key, str) and len(key) > DEFAULT_WIDTH else ""
+    return f"{format_value(key, DEFAULT_WIDTH - _KEY_END_CHARS)}{end} #{fingerprint(key)[:3].hex()}"
 
 
-def _as_argument(part: Element) -> tuple[Any, ...]:
-    if part.accessor != ".":
-        return (part.value,)
-    return Global(part.key) if isinstance(part.key, str) and part.key.isidentifier() else part.key, part.value
+def escape_text(text: str) -> str:
+    """Escape backslashes and the characters that a page cannot show, as Python does. Line breaks stay."""
+    if "\\" not in text and text.replace("\n", "").isprintable():
+        return text
+    return "".join(each if each in "\n'" else repr(each)[1:-1] for each in text)
 
 
-def _format_items(
-    around: Sequence[str], items: Iterator[tuple[Any, ...]], depth: int, between: str = ": "
-) -> Iterator[str]:
-    yield around[0]
-    for number, item in enumerate(items):
-        if number:
-            yield ", "
-        for index, each in enumerate(item):
-            if index:
-                yield between
-            yield from _format_tokens(each, depth + 1)
-    yield around[1]
+def format_time(value: datetime | time) -> str:
+    """Format a time with its offset, and with the name of its time zone if that has one."""
+    zone = str(value.tzinfo or "UTC")
+    name = "" if zone.startswith("UTC") else f" {zone}"
+    return f"{value}{name}{' (fold)' if value.fold else ''}"
+
+
+class _Formatter:
+    """Yields the pieces of a value's text. A string is cut only beyond `width`, where its caller marks the cut."""
+
+    def __init__(self, width: int) -> None:
+        self._width = width
+
+    def format(self, value: Any, depth: int) -> Iterator[str]:
+        value = to_python(value)
+        if depth > _MAX_DEPTH:
+            yield "…"
+            return
+        match value:
+            case Pairs():
+                yield from self._enclose("{", (self._format_pair(*pair, depth + 1) for pair in value), "}")
+            case tuple():
+                yield from self._format_items("(", value, ",)" if len(value) == 1 else ")", depth)
+            case list():
+                yield from self._format_items("[", value, "]", depth)
+            case Instance() if is_set(value):
+                yield from self._format_set(value, depth)
+            case Instance(arguments=(Global() as cls, str(name))) if is_enum_member(value):
+                yield f"{class_name(cls.path)}.{name[: self._width]}"
+            case Instance():
+                yield class_name(_class_path(value)) or "?"
+                yield from self._enclose("(", self._format_arguments(value, depth + 1), ")")
+            case _:
+                yield self._format_scalar(value)
+
+    def _format_scalar(self, value: Any) -> str:
+        match value:
+            case int() if value.bit_length() > _MAX_INT_BITS:
+                return f"an integer of {value.bit_length():,} bits…"
+            case str() | bytes():
+                return repr(value[: self._width])
+            case bytearray():
+                return f"bytearray({bytes(value[: self._width])!r})"
+            case datetime() | time():
+                return format_time(value)
+            case date():
+                return str(value)
+            case timedelta() | Decimal() | UUID():
+                return f"{type(value).__name__}({str(value)!r})"
+            case Reference():
+                database = f" in database {value.database}" if value.database else ""
+                return f"{class_name(value.class_name) or 'object'} 0x{value.oid.lstrip('0') or '0'}{database}"
+            case Global():
+                return value.path
+            case None | int() | float() | complex():
+                return repr(value)
+        return "<unreadable>"
+
+    def _format_set(self, value: Instance, depth: int) -> Iterator[str]:
+        name = class_name(_class_path(value))
+        if not value.items:
+            yield f"{name}()"
+        elif value.maker == SET:
+            yield from self._format_items("{", value.items, "}", depth)
+        else:
+            yield from self._format_items(f"{name}({{", value.items, "})", depth)
+
+    def _format_arguments(self, value: Instance, depth: int) -> Iterator[Iterator[str]]:
+        if isinstance(value.arguments, tuple):
+            yield from (self.format(each, depth) for each in value.arguments)
+        if value.items is not None:
+            yield self.format(value.items, depth)
+        if (attributes := get_attributes(value.state)) is not None:
+            yield from (self._format_attribute(*pair, depth) for pair in attributes)
+        elif value.state is not None:
+            yield self.format(value.state, depth)
+
+    def _format_attribute(self, name: Any, value: Any, depth: int) -> Iterator[str]:
+        yield from [name] if isinstance(name, str) and name.isidentifier() else self.format(name, depth)
+        yield "="
+        yield from self.format(value, depth)
+
+    def _format_pair(self, key: Any, value: Any, depth: int) -> Iterator[str]:
+        yield from self.format(key, depth)
+        yield ": "
+        yield from self.format(value, depth)
+
+    def _format_items(self, begin: str, items: Sequence[Any], end: str, depth: int) -> Iterator[str]:
+        return self._enclose(begin, (self.format(each, depth + 1) for each in items), end)
+
+    @staticmethod
+    def _enclose(begin: str, items: Iterator[Iterator[str]], end: str) -> Iterator[str]:
+        yield begin
+        for number, item in enumerate(items):
+            if number:
+                yield ", "
+            yield from item
+        yield end
+
+
+# ---- comparison --------------------------------------------------------------------------------------------
 
 
 class ComparisonTooLarge(Exception):
@@ -349,7 +435,9 @@ class Comparator:
                 return len(one) == len(other) and all(
                     self.is_equal(mine, its, depth + 1) for mine, its in zip(one, other, strict=True)
                 )
-        return one is other or bool(one == other) or (one != one and other != other)
+            case float() | complex() | Decimal() | datetime() | time():
+                return repr(one) == repr(other)  # equal values can differ in their sign, digits or time zone
+        return bool(one == other)
 
     def _has_same_members(self, one: Instance, other: Instance) -> bool:
         """Compare two sets, ignoring the order of their members."""
@@ -364,6 +452,25 @@ def hashable_key(key: Any) -> tuple[str, Any]:
     Only scalar keys are hashed directly, because hashing a deeply nested tuple can crash the process.
     """
     key = to_python(key)
-    if isinstance(key, str | bytes | int | float | None | date | UUID | Reference):
+    if isinstance(key, str | bytes | int | None | Reference):
         return type(key).__name__, key
-    return "text", format_value(key, 2000)
+    return "digest", fingerprint(key)
+
+
+def fingerprint(key: Any) -> bytes:
+    """Return a digest of a key, which does not depend on how the key was pickled."""
+    digest = hashlib.sha256()
+    pending = [key]
+    for _ in range(_MAX_FINGERPRINTED_VALUES):
+        if not pending:
+            break
+        value = to_python(pending.pop())
+        if isinstance(value, Instance):
+            value = [value.maker, value.arguments, value.state, value.items]
+        if isinstance(value, list | tuple):
+            pending += value[:_MAX_FINGERPRINTED_VALUES]
+            text = str(len(value))
+        else:
+            text = hex(value) if isinstance(value, int) else repr(value)
+        digest.update(f"{type(value).__name__} {len(text)} {text}".encode(errors="backslashreplace"))
+    return digest.digest()

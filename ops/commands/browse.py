@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
-from typing import Annotated
+from contextlib import AbstractContextManager, closing
+from functools import partial
+from typing import Annotated, Any
 
 import typer
 from raftstorage.node.diagnostics.databases import summarize_databases
-from raftstorage.node.diagnostics.status import describe_no_reply, list_replies
+from raftstorage.node.diagnostics.status import list_replies
 from raftstorage.ops.addresses import DEFAULT_ADDRESSES, split_location
 from raftstorage.ops.admin.polling import query_enough_nodes
 from raftstorage.ops.arguments.backup_key import with_key_file
@@ -37,24 +39,23 @@ def browse(
     from raftstorage.ops.browser.databases import DatabaseSwitch
     from raftstorage.ops.browser.source import Source, open_read_only
 
-    with open_read_only(addresses, wait_timeout) as storage:
-        nodes, names = _find_databases(addresses, wait_timeout)
-        if len(names) < 2:
-            serve(create_app(Source(storage)), port, echo, opens=opens)
-            return
-        with DatabaseSwitch(
-            Source(storage), names, lambda name: open_read_only(join_database(nodes, name), wait_timeout)
-        ) as pages:
-            serve(pages, port, echo, opens=opens)
-
-
-def _find_databases(addresses: str, timeout: float) -> tuple[str, list[str]]:
-    """Return the addresses of a cluster's nodes, and the names of its databases. Other locations have no names."""
     try:
-        nodes = ",".join(split_location(apply_uri(addresses))[0])
-    except ValueError:  # a directory or a backup
-        return "", []
+        node_list, first = split_location(apply_uri(addresses))
+    except ValueError:  # a directory or a backup has one database
+        with open_read_only(addresses, wait_timeout) as storage:
+            serve(create_app(Source(storage)), port, echo, opens=opens)
+        return
+    nodes = ",".join(node_list)
+
+    def open_database(name: str) -> AbstractContextManager[Any]:
+        """Open the first database with all the options of its URI."""
+        return open_read_only(addresses if name == first else join_database(nodes, name), wait_timeout)
+
+    with closing(DatabaseSwitch(first, partial(_list_ids, nodes, wait_timeout), open_database)) as pages:
+        serve(pages, port, echo, opens=opens)
+
+
+def _list_ids(nodes: str, timeout: float) -> dict[str, str]:
+    """Return the ids of a cluster's databases by name. The result is empty if no node responds."""
     statuses = query_enough_nodes(nodes, timeout, list_replies)
-    if not list_replies(statuses):
-        echo(f"warning: cannot list the other databases: {describe_no_reply(statuses)}", err=True)
-    return nodes, [each.status.name for each in summarize_databases(statuses)]
+    return {each.status.name: each.status.id for each in summarize_databases(statuses)}

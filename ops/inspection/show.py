@@ -8,9 +8,10 @@ from typing import Any
 from raftstorage.client import ClientStorage
 from raftstorage.client.storage.history.snapshot_reader import SnapshotReader
 from raftstorage.ops.inspection.log import decode_extension, one_line, printable, revisions_of
+from raftstorage.ops.inspection.packs import explain_packed_state
 from raftstorage.ops.inspection.pickle_reader import summarize
 from raftstorage.ops.output.errors import CommandError
-from raftstorage.proto.tids import AFTER_ALL_TIDS, format_tid_time, next_tid, parse_oid, parse_tid
+from raftstorage.proto.tids import AFTER_ALL_TIDS, format_tid_time, next_tid, parse_oid, parse_tid, previous_tid
 from raftstorage.proto.util.text import format_count
 from ZODB.POSException import POSKeyError
 
@@ -37,7 +38,12 @@ def describe(storage: ClientStorage, name: str, *, at: bytes | None = None, revi
 
 
 def _describe_object(storage: ClientStorage, oid: bytes, at: bytes | None, revisions: int) -> dict[str, Any]:
-    history = revisions_of(storage, oid, revisions)
+    if at is not None and (reason := explain_packed_state(storage, at)):
+        raise CommandError(f"the state at {at.hex()} is not available: {reason}. Choose a later time")
+    *history, oldest = revisions_of(storage, oid, revisions + 1)
+    has_more = len(history) == revisions
+    if not has_more:
+        history.append(oldest)
     before = AFTER_ALL_TIDS if at is None or at > AFTER_ALL_TIDS else next_tid(at)
     shown: dict[str, Any] = {"oid": oid.hex()}
     try:
@@ -69,6 +75,10 @@ def _describe_object(storage: ClientStorage, oid: bytes, at: bytes | None, revis
         }
         for each in history
     ]
+    if has_more:
+        shown["earlier"] = "not listed"
+    elif explain_packed_state(storage, previous_tid(oldest.tid)):
+        shown["earlier"] = "packed"
     return shown
 
 
@@ -126,6 +136,8 @@ def _format_transaction(found: dict[str, Any]) -> Iterator[str]:
     for name in ("user", "description", "extension"):
         if found[name]:
             yield f"{name}: {one_line(str(found[name]))}"
+    if found["status"] == "p":
+        yield "packed: it may have written more records than these"
     rows = []
     for each in found["records"]:
         notes = [
@@ -169,6 +181,8 @@ def _format_object(found: dict[str, Any]) -> Iterator[str]:
             for each in found["history"]
         ]
     )
+    if "earlier" in found:
+        yield f"  any earlier revisions are {found['earlier']}"
 
 
 def _align_columns(rows: Sequence[tuple[str, ...]]) -> Iterator[str]:

@@ -15,6 +15,7 @@ import pytest
 import ZODB
 import ZODB.config
 from raftstorage.client import ClientStorage
+from raftstorage.client import open as open_database
 from raftstorage.ops.browser import app as browser
 from raftstorage.ops.cli import app
 from raftstorage.ops.local import LocalCluster
@@ -154,6 +155,16 @@ def test_browse_switches_between_databases(addresses: str, monkeypatch: pytest.M
         page = get("/database/blog/").text
         assert "in blog" in page and 'href="/database/blog/transactions"' in page
         assert get("/database/typo/").status_code == 404
+        run("database", "create", "moving", "--cluster", addresses)
+        with open_database(f"{addresses}/moving") as db, db.transaction() as connection:
+            connection.root["name"] = "the first owner"
+        assert "the first owner" in get("/database/moving/").text
+        run("database", "rename", "moving", "moved", "--cluster", addresses)
+        run("database", "create", "moving", "--cluster", addresses)
+        assert "empty" in get("/database/moving/").text
+        assert "the first owner" in get("/database/moved/").text
+        for name in ("moving", "moved"):
+            run("database", "drop", name, "--yes", "--force", "--cluster", addresses)
         print("visited")
 
     monkeypatch.setattr(browser, "serve", visit)

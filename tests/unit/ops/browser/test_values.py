@@ -8,6 +8,7 @@ from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from typing import Any
 from uuid import UUID
+from zoneinfo import ZoneInfo
 
 import pytest
 from hypothesis import given
@@ -29,6 +30,7 @@ def read(value: Any, protocol: int = 3) -> Any:
 
 PLAIN = (
     datetime(2026, 12, 22, 11, 5, 40, 123), datetime(2026, 1, 2, tzinfo=UTC),
+    datetime(2026, 1, 2, tzinfo=ZoneInfo("Europe/Paris")),
     datetime(2026, 1, 2, tzinfo=timezone(timedelta(hours=2))), date(1815, 12, 23), time(9, 30), timedelta(3, 4, 5),
     Decimal("12.50"), UUID(int=7), 5, -1.5, "text", b"bytes", None, True, 10**30, 2j,
 )  # fmt: skip
@@ -40,9 +42,7 @@ def test_plain_values_of_all_protocols(protocol: int) -> None:
         assert to_python(read(value, protocol)) == value, value
     for members in ({1, "a"}, frozenset({1, "a"}), set()):
         shown = format_value(read(members, protocol))
-        assert (
-            sorted(shown.strip("{}").split(", ")) == sorted(format_value(each) for each in members) or not members
-        )
+        assert shown.replace("'a', 1", "1, 'a'") == repr(members).replace("'a', 1", "1, 'a'")
 
 
 def test_values_are_formatted_in_python_syntax() -> None:
@@ -50,7 +50,7 @@ def test_values_are_formatted_in_python_syntax() -> None:
     expected = "{'price': Price(amount=5, currency='EUR'), 'when': (2026-01-02,), 'tags': ['a']}"
     assert format_value(read(value), 200) == expected
     assert format_value("x" * 100, 10) == "'xxxxxxxx…"
-    assert format_value(1 << 100_000) == "an integer of 100,001 bits"
+    assert format_value(1 << 100_000) == "an integer of 100,001 bits…"
     inside = get_elements(read(value))
     assert inside is not None
     assert [part.step for part in inside] == ["['price']", "['when']", "['tags']"]

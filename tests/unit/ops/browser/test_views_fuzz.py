@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from typing import Any
+from unittest.mock import MagicMock
 
 import pytest
 from hypothesis import given, settings
@@ -30,6 +31,9 @@ class Records:
     def getName(self) -> str:
         return "records"
 
+    def __len__(self) -> int:
+        return 1 << 30  # too large for a scan of the references
+
     def lastTransaction(self) -> bytes:
         return LATER
 
@@ -38,8 +42,8 @@ class Records:
         found = self.records.get(oid)
         return found and (found[not is_old], EARLIER if is_old else LATER, None)
 
-    def iterator(self, *_: bytes) -> Any:
-        return iter(())
+    def iterator(self, start: bytes, stop: bytes | None = None) -> Any:
+        return (MagicMock(tid=tid, status="p") for tid in (EARLIER, LATER) if tid == start)
 
 
 def global_of(path: str) -> bytes:

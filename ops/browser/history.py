@@ -1,0 +1,239 @@
+"""Finds the transactions that have changed an object or a value inside it, and what each has changed.
+
+A change is the difference between the snapshots before and after a transaction. It is not read from the records
+that the transaction wrote: a BTree moves keys between its nodes, and unlinks a node without writing it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from typing import Any, NamedTuple
+
+from raftstorage.ops.browser.btrees import MAX_COUNTED_LEAVES, children_of, extract_contents, is_collection
+from raftstorage.ops.browser.diff import Change, diff_records, diff_value
+from raftstorage.ops.browser.keys import find_tree_value, find_value
+from raftstorage.ops.browser.snapshot import Snapshot, references_in
+from raftstorage.ops.browser.source import BLOB_CLASS, Revision, Source
+from raftstorage.ops.browser.urls import Location
+from raftstorage.ops.browser.values import NOTHING, ComparisonTooLarge, format_key, get_attribute, get_elements
+from raftstorage.ops.inspection.log import MAX_REVISIONS
+from raftstorage.ops.inspection.packs import PACKED_CHANGES, is_packed
+from raftstorage.ops.inspection.pickle_reader import Reference
+from raftstorage.proto.tids import Z64, previous_tid
+from raftstorage.proto.util.text import format_count
+
+#: The maximum number of transactions that one search examines.
+MAX_EXAMINED_TRANSACTIONS = 200
+MOVED_KEYS = "Only some nodes of a BTree are compared here, so a key may only have moved from or to another node."
+
+
+class State(NamedTuple):
+    """An object or a value in one snapshot.
+
+    Attributes:
+        records: The records that determine it. Empty if the object does not exist.
+        value: The value inside the object, or NOTHING.
+        is_complete: False if `records` lacks nodes of a BTree, because it has too many.
+    """
+
+    records: Sequence[Revision] = ()
+    value: Any = NOTHING
+    is_complete: bool = True
+
+    @property
+    def serial(self) -> bytes:
+        return max(each.serial for each in self.records)
+
+    @property
+    def next(self) -> bytes | None:
+        return min((each.next for each in self.records if each.next), default=None)
+
+
+@dataclass(frozen=True, slots=True)
+class Difference:
+    """What a transaction has changed. `note` describes or limits what `changes` cannot show."""
+
+    changes: Sequence[Change] = ()
+    note: str = ""
+    is_new: bool = False
+    is_gone: bool = False
+
+
+class Entry(NamedTuple):
+    """A transaction in a history."""
+
+    transaction: Any
+    difference: Difference
+
+
+def read_state(source: Source, location: Location, at: bytes) -> State:
+    """Return the object or value at `location`, as of the tid `at`."""
+    view = Snapshot(source, at)
+    found = view.find(location.oid)
+    if found is None:
+        return State()
+    if location.element_path:
+        value = _find_nested_value(view, found, location.element_path)
+        return State([found, *view.loaded_nodes], value)
+    if not is_collection(found.record):
+        nodes = _list_nodes(view, children_of(found.record.state))
+    else:
+        nodes = _list_nodes(view, references_in(get_attribute(found.record.state, "_members")))
+    return State([found, *(nodes or ())], is_complete=nodes is not None)
+
+
+def _find_nested_value(view: Snapshot, found: Revision, tokens: Sequence[str]) -> Any:
+    if (tree := view.tree(found)) is not None:
+        value = find_tree_value(tree, tokens[0])
+    else:
+        value = find_value(extract_contents(found.record).elements() or (), tokens[0])
+    for token in tokens[1:]:
+        value = find_value(get_elements(value) or (), token)
+    return value
+
+
+def _list_nodes(view: Snapshot, references: Sequence[Reference]) -> list[Revision] | None:
+    """Return the referenced nodes of a BTree and all nodes below them, or None if there are too many."""
+    nodes: list[Revision] = []
+    while references:
+        if len(nodes) + len(references) > MAX_COUNTED_LEAVES:
+            return None
+        view.source.prefetch(references, view.at)
+        level = [view.load_node(each) for each in references]
+        nodes += level
+        references = [child for node in level for child in children_of(node.record.state)]
+    return nodes
+
+
+# ---- one transaction ---------------------------------------------------------------------------------------
+
+
+def compare(source: Source, location: Location, transaction: Any, written: Sequence[bytes] = ()) -> Difference:
+    """Return what a transaction has changed at `location`.
+
+    `written` has oids of the nodes that the transaction wrote. They are compared if a BTree has too many nodes.
+    """
+    if is_packed(transaction):
+        return Difference(note=PACKED_CHANGES)
+    before, after = Snapshot(source, previous_tid(transaction.tid)), Snapshot(source, transaction.tid)
+    old, new = (read_state(source, location, view.at) for view in (before, after))
+    if problem := next((each.record.problem for each in (*old.records, *new.records) if each.record.problem), ""):
+        return Difference(note=f"The changes are unknown, because a revision is unreadable: {problem}")
+    try:
+        if location.element_path:
+            return Difference(diff_value(old.value, new.value))
+        if not new.records:
+            return Difference(is_gone=True)
+        if new.records[0].record.class_name == BLOB_CLASS:
+            return Difference(note=_describe_blob(source, old, new), is_new=not old.records)
+        return _compare_objects(before, old, after, new, written)
+    except ComparisonTooLarge:
+        return Difference(note="The changes are too large to compare.")
+
+
+def _describe_blob(source: Source, old: State, new: State) -> str:
+    sizes = (source.blob_size(each.oid, each.serial) for each in (*old.records, *new.records))
+    texts = ["an unknown size" if size is None else format_count(size, "byte") for size in sizes]
+    return f"The content was {'replaced' if old.records else 'stored'}: {' → '.join(texts)}"
+
+
+def _compare_objects(
+    before: Snapshot, old: State, after: Snapshot, new: State, written: Sequence[bytes]
+) -> Difference:
+    owner = new.records[0]
+    is_complete = old.is_complete and new.is_complete
+    if is_complete:
+        unchanged = {(each.oid, each.serial) for each in old.records} & {(e.oid, e.serial) for e in new.records}
+        olds, news = ([e for e in state.records if (e.oid, e.serial) not in unchanged] for state in (old, new))
+    else:
+        olds, news = _list_written_nodes(before, after, written or [owner.oid])
+    if is_collection(owner.record):  # its own record holds only the declaration
+        olds, news = ([each for each in nodes if each.oid != owner.oid] for nodes in (olds, news))
+    changes = diff_records([each.record for each in olds], [each.record for each in news])
+    if is_collection(owner.record):
+        key = get_attribute(owner.record.state, "_key")
+        changes = [_name_member(change, before, after, key) for change in changes]
+    return Difference(changes, "" if is_complete else MOVED_KEYS, is_new=not old.records)
+
+
+def _list_written_nodes(
+    before: Snapshot, after: Snapshot, oids: Sequence[bytes]
+) -> tuple[list[Revision], list[Revision]]:
+    """Return the old and new revisions of some nodes of a BTree. The old include the nodes that were unlinked."""
+    olds, news = ([found for oid in oids if (found := view.find(oid))] for view in (before, after))
+    kept = {child.oid for node in news for child in children_of(node.record.state)} | {oid.hex() for oid in oids}
+    unlinked = [child for node in olds for child in children_of(node.record.state) if child.oid not in kept]
+    return olds + (_list_nodes(before, unlinked) or []), news
+
+
+def _name_member(change: Change, before: Snapshot, after: Snapshot, key: Any) -> Change:
+    """Name a collection's member by its key. The tree of members has only oids as keys."""
+    view, member = (before, change.old) if change.new is NOTHING else (after, change.new)
+    found = view.member_key(member.oid, key) if isinstance(member, Reference) and isinstance(key, str) else None
+    return change._replace(step="" if found is None else f"[{format_key(found)}]")
+
+
+# ---- all transactions --------------------------------------------------------------------------------------
+
+
+class History:
+    """The transactions that have changed an object or a value, from the tid `until` backwards.
+
+    Attributes:
+        unexamined: The tid at which the iteration would continue, or None once it has reached the beginning.
+        ends_at_pack: Whether a pack has removed the rest of the history.
+        is_complete: False if only the root of a BTree was followed, because the tree has too many nodes.
+    """
+
+    def __init__(self, source: Source, location: Location, until: bytes) -> None:
+        self._source = source
+        self._location = location
+        self.unexamined: bytes | None = until
+        self.ends_at_pack = False
+        self.is_complete = True
+
+    def __iter__(self) -> Iterator[Entry]:
+        for _ in range(MAX_EXAMINED_TRANSACTIONS):
+            if self.unexamined is None or (tid := self._find_latest_write(self.unexamined)) is None:
+                self.unexamined = None
+                return
+            transaction = self._source.get_transaction(tid)
+            self.ends_at_pack = is_packed(transaction)
+            self.unexamined = None if self.ends_at_pack else previous_tid(tid)
+            difference = compare(self._source, self._location, transaction)
+            # A transaction that wrote a value's record may have changed only other values in that record.
+            if (
+                not self._location.element_path
+                or difference.changes
+                or (difference.note and not self.ends_at_pack)
+            ):
+                yield Entry(transaction, difference)
+
+    def _find_latest_write(self, at: bytes) -> bytes | None:
+        state = read_state(self._source, self._location, at)
+        self.is_complete &= state.is_complete
+        if state.records:
+            return state.serial
+        revisions = self._source.revisions(self._location.oid, 0, MAX_REVISIONS)  # these include deletions
+        return next((each.tid for each in revisions if Z64 < each.tid <= at), None)
+
+
+def find_adjacent_changes(source: Source, location: Location, at: bytes) -> tuple[bytes | None, bytes | None]:
+    """Return the tids of the last change up to `at`, and of the next change. Each is None if it is unknown."""
+    state = read_state(source, location, at)
+    if not location.element_path:
+        return (state.serial, state.next) if state.records and state.is_complete else (None, None)
+    last = next((entry.transaction.tid for entry in History(source, location, at)), None)
+    for _ in range(MAX_EXAMINED_TRANSACTIONS):
+        if (tid := state.next) is None:
+            break
+        if compare(source, location, source.get_transaction(tid)) != Difference([]):
+            return last, tid
+        state = read_state(source, location, tid)
+    return last, None
+
+
+def mark_lone_node(difference: Difference) -> Difference:
+    """Warn that a record which is shown on its own may be a part of a larger BTree."""
+    return replace(difference, note=difference.note or MOVED_KEYS)
