@@ -1,6 +1,5 @@
 {{/* A copy of the release in another namespace still has the original's addresses, so its nodes would dial the
-     original's nodes, and its Jobs would pack and back up the original. Every pod therefore runs this check first.
-     It is shell code, so that it also works with older images. */}}
+     original's nodes, and its Jobs would pack and back up the original. Every pod therefore runs this check first. */}}
 
 {{/* The variable that the check reads. `extraEnv` may already define POD_NAMESPACE. */}}
 {{- define "raftstorage.namespaceVariable" -}}

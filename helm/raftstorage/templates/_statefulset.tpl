@@ -175,18 +175,17 @@ spec:
               valueFrom:
                 fieldRef:
                   fieldPath: metadata.name
-            # Lets nodes and clients reach a new pod while DNS caches still hold the old pod's address. This is a
-            # variable and not a flag, because images before 0.2.0 would reject the flag.
+            # Lets nodes and clients reach a new pod while DNS caches still hold the old pod's address.
             - name: RAFTSTORAGE_NODE_ADVERTISE_IP
               valueFrom:
                 fieldRef:
                   fieldPath: status.podIP
-            # `status` reports voters that share a machine. Images up to 0.8.0 ignore the variable.
+            # `status` reports voters that share a machine.
             - name: RAFTSTORAGE_NODE_MACHINE
               valueFrom:
                 fieldRef:
                   fieldPath: spec.nodeName
-            # `status` reports the jobs that do not work, with advice for this release. Older images ignore both.
+            # `status` reports the jobs that do not work, with advice for this release.
             - name: RAFTSTORAGE_NODE_HELM_RELEASE
               value: {{ printf "%s/%s" .Release.Namespace .Release.Name | quote }}
             {{- with include "raftstorage.separateJobs" . }}

@@ -9,7 +9,6 @@
 {{- $_ := set $pod "serviceAccountName" $name }}
 {{- $_ := set (first $pod.containers) "resources" (include "raftstorage.storeResources" $restore | fromYaml) }}
 {{- include "raftstorage.storeAccess" (dict "pod" $pod "values" $restore) }}
-{{- /* This is a variable and not an option, because older images would reject the option. */}}
 {{- $source := dict "name" "RAFTSTORAGE_RESTORE_SOURCE" "value" (include "raftstorage.restoreSource" .) }}
 {{- $_ := set (first $pod.containers) "env" (append (first $pod.containers).env $source) }}
 {{- /* Init containers run in order, so the databases and quotas follow the restore. */}}
