@@ -256,7 +256,10 @@ class ReferenceIndex:
     def graph_if_cheap(self) -> ReachabilityGraph | None:
         """Return the up-to-date reference graph if it is built already or the database is small, or else None."""
         is_cheap = self._graph is not None or len(self._storage) <= _MAX_AUTO_SCAN_OBJECTS
-        return self.graph() if is_cheap else None
+        try:
+            return self.graph() if is_cheap else None
+        except (POSException.POSError, ValueError):  # the page of references reports the error
+            return None
 
     def _build_graph(self) -> None:
         tid = self._storage.lastTransaction()
