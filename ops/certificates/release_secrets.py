@@ -112,12 +112,18 @@ class ReleaseSecrets:
                 f"cannot use the Secret {name}: it was not created for {self._release}, so its certificates may "
                 f"give access to another release. Delete {', '.join([name, *issued])} to start with a new CA"
             )
-        trusted = {_get_name(each) for each in self._list_authorities()}
-        if foreign := [each.name for each in self._secrets if each.files and _get_issuer(each) not in trusted]:
+        if foreign := [each.name for each in self._secrets if each.files and not self._has_issued(each)]:
             raise CommandError(
                 f"cannot renew {', '.join(foreign)}: not issued by the CA in {name}. Keep a copy under another "
                 "name if you need it, and delete the original"
             )
+
+    def _has_issued(self, secret: Secret) -> bool:
+        """Return whether this release issued the certificate. An unused Secret may have outlasted its CA."""
+        certificate = secret.files.get(CERTIFICATE_FILE)
+        if certificate and certificate in self._read_history(secret):
+            return True
+        return _get_issuer(secret) in map(_get_name, self._list_authorities())
 
     # ---- the CA ----------------------------------------------------------------------------------------
 
@@ -136,6 +142,10 @@ class ReleaseSecrets:
     def _list_authorities(self) -> list[x509.CertificateAndKey]:
         return [self._get_authority(stem) for stem in (_SIGNER, _NEXT, _OLD) if self._has_authority(stem)]
 
+    def _is_trusted_by_all(self, stem: str) -> bool:
+        certificate = self._get_authority(stem).certificate
+        return all(certificate in each.files.get(CA_FILE, b"") for each in self._secrets if each.files)
+
     def _create_authority(self, stem: str) -> None:
         name = f"raftstorage {secrets.token_hex(4)}"
         self._set_authority(stem, x509.new_authority(name, AUTHORITY_DAYS, self._now))
@@ -148,6 +158,8 @@ class ReleaseSecrets:
             echo(f"warning: ignoring {REPLACE_ANNOTATION}={step}, because the next step is {expected}", err=True)
         elif step == "add":
             self._create_authority(_NEXT)
+        elif step == "switch" and not self._is_trusted_by_all(_NEXT):
+            echo("warning: the new CA was not trusted yet. Wait two minutes, and repeat this step", err=True)
         elif step == "switch":
             self._set_authority(_OLD, self._get_authority(_SIGNER))
             self._set_authority(_SIGNER, self._get_authority(_NEXT))
@@ -168,9 +180,13 @@ class ReleaseSecrets:
 
     # ---- the certificates ------------------------------------------------------------------------------
 
+    def _read_history(self, secret: Secret) -> bytes:
+        """Return all certificates that the Secret has had."""
+        return self._authority.files.get(f"{secret.name}.pem", b"")
+
     def _revoke(self, secret: Secret) -> None:
         files = self._authority.files
-        history = [each.encode() for each in pem_blocks(files.get(f"{secret.name}.pem", b""), "CERTIFICATE")]
+        history = [each.encode() for each in pem_blocks(self._read_history(secret), "CERTIFICATE")]
         for signer in self._list_authorities():
             name = _get_name(signer)
             if own := [each for each in history if x509.parse_certificate(each).authority == name]:
@@ -198,8 +214,7 @@ class ReleaseSecrets:
         signer = self._get_authority(_SIGNER)
         pair = x509.new_certificate(signer, name, [role], dict.fromkeys(hosts), CERTIFICATE_DAYS, self._now)
         # Record the certificate before anyone can use it, so that a revocation covers it.
-        history = f"{secret.name}.pem"
-        self._authority.files[history] = self._authority.files.get(history, b"") + pair.certificate
+        self._authority.files[f"{secret.name}.pem"] = self._read_history(secret) + pair.certificate
         self._authority.save()
         secret.files |= {CERTIFICATE_FILE: pair.certificate, KEY_FILE: pair.key}
         echo(f"{secret.name}: issued a certificate with the role {role}")

@@ -5,7 +5,9 @@ from __future__ import annotations
 import base64
 import copy
 import random
+from contextlib import suppress
 from datetime import UTC, datetime, timedelta
+from itertools import product
 from typing import Any
 
 import pytest
@@ -37,8 +39,8 @@ class MockApi:
 
     create = replace
 
-    def run(self, namespace: str = "db", hosts: tuple[str, ...] = ("service",)) -> None:
-        ReleaseSecrets(self, namespace, "demo", ROLES, self.now).update(hosts)
+    def run(self, namespace: str = "db", hosts: tuple[str, ...] = ("service",), roles: Any = ROLES) -> None:
+        ReleaseSecrets(self, namespace, "demo", roles, self.now).update(hosts)
 
     def annotate(self, name: str, annotation: str, value: str) -> None:
         self.secrets[name]["metadata"]["annotations"] = {annotation: value}
@@ -125,3 +127,27 @@ def test_no_sequence_of_requests_locks_out_a_pod_or_readmits_a_stolen_key(api: M
         copies.append(api.read("app"))
         assert api.accepts("node", api.read("app")) and api.accepts("app", api.read("node"))
         assert not any(api.accepts("node", each) for each in stolen)
+
+
+@pytest.mark.parametrize("seed", range(5))
+def test_a_failed_run_that_nobody_repeats_locks_out_no_pod(api: MockApi, seed: int) -> None:
+    """The operator continues with the next step. Until the next run, a pod may still have its previous files."""
+    rng = random.Random(seed)
+    for step in ["add", "switch", "withdraw"] * 8:
+        before = copy.deepcopy(api)
+        api.annotate("demo-ca", REPLACE_ANNOTATION, step)
+        api.failing_write = rng.randint(1, 6)
+        with suppress(CommandError):
+            api.run()
+        for holder, caller in product((before, api), repeat=2):
+            assert holder.accepts("node", caller.read("app")) and holder.accepts("app", caller.read("node"))
+
+
+def test_a_secret_that_returns_after_its_ca_was_replaced_is_renewed(api: MockApi) -> None:
+    """A rollback removes a database from the values, and a later upgrade adds it again."""
+    for step in ("add", "switch", "withdraw"):
+        api.annotate("demo-ca", REPLACE_ANNOTATION, step)
+        api.run(roles={"node": "peer"})
+    assert not api.accepts("node", api.read("app"))
+    api.run()
+    assert api.accepts("node", api.read("app")) and api.accepts("app", api.read("node"))
