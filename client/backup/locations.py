@@ -27,12 +27,16 @@ def open_store(location: str, key_file: str | os.PathLike[str] | None = None) ->
 
 def open_subdirectory(store: Store, path: str) -> Store:
     """Open a directory of `store` with the same key, even if the key file has changed since."""
-    return _open_with_key(f"{store.name}/{path}", get_key(store))
+    return _open_with_key(f"{store.name}/{path}", get_key(store), outer=store)
 
 
-def _open_with_key(location: str, key: BackupKey | None) -> Store:
+def _open_with_key(location: str, key: BackupKey | None, outer: Store | None = None) -> Store:
     parsed = parse_location(location)
-    store = DirectoryStore(parsed) if isinstance(parsed, Path) else BucketStore(parsed)
+    store: Store
+    if isinstance(parsed, Path):
+        store = DirectoryStore(parsed, None if outer is None else Path(outer.name))
+    else:
+        store = BucketStore(parsed)
     if key is None:
         return store
     try:

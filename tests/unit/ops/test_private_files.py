@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 import ZODB
 from raftstorage.client import ClientStorage
+from raftstorage.client.backup.locations import open_store, open_subdirectory
 from raftstorage.node.datadir.identity import NodeDirectory
 from raftstorage.ops.cli import app
 from raftstorage.proto.stores.directory import DirectoryStore
@@ -69,6 +70,18 @@ def test_only_an_empty_location_is_tightened(tmp_path: Path, entry: str, before:
     tmp_path.chmod(before)
     DirectoryStore(tmp_path).create_temporary_file()
     assert get_mode(tmp_path) == after
+
+
+@pytest.mark.parametrize("is_prepared", [False, True])
+def test_a_backup_set_is_private_if_a_named_database_is_saved_first(tmp_path: Path, is_prepared: bool) -> None:
+    """The default database's files are directly in the set's directory."""
+    location = tmp_path / "set"
+    if is_prepared:
+        location.mkdir()
+    store = open_store(str(location))
+    open_subdirectory(store, "databases/shop").create("file", b"data")
+    store.create("file", b"data")
+    assert get_mode(location) == 0o770
 
 
 def test_a_data_directory_is_tightened_whenever_it_opens(tmp_path: Path) -> None:
