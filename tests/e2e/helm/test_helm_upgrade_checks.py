@@ -51,7 +51,7 @@ def list_hooks(manifests: Manifests) -> list[str]:
     [
         (PLAINTEXT, [], "1. Upgrade with --set insecure=true"),
         (PLAINTEXT, OWN, "1. Upgrade with --set insecure=true"),
-        (PLAINTEXT, [*BOTH, "image.tag=0.15.0"], "cannot generate certificates"),
+        (PLAINTEXT, [*BOTH, "image.tag=0.15.0"], "cannot generate certificates.*tls.generate=false"),
         ([*PLAINTEXT, "follow.site=there:1"], [*BOTH, "follow.site=there:1"], "follow.tlsSecretName"),
         (OWN, [], "--reset-then-reuse-values"),
         (OWN, BOTH, "--reset-then-reuse-values"),
@@ -63,6 +63,14 @@ def list_hooks(manifests: Manifests) -> list[str]:
 def test_a_harmful_upgrade_is_refused(helm: str, old: list[str], new: list[str], refusal: str) -> None:
     with pytest.raises(AssertionError, match=refusal):
         upgrade(helm, old, new)
+
+
+def test_a_plaintext_secondary_site_is_also_protected_without_lookup(helm: str) -> None:
+    values = [*BOTH, "follow.site=there:1"]
+    with pytest.raises(AssertionError, match=r"follow\.tlsSecretName"):
+        template(helm, values)
+    template(helm, [*values, "follow.tlsSecretName=primary"])
+    template(helm, [*PLAINTEXT, "follow.site=there:1"])
 
 
 @pytest.mark.parametrize(
