@@ -69,6 +69,7 @@ _DENIAL_ADVICE = {
     "the node's certificate has expired": "renew the node's certificate",
     "node's certificate is not valid yet": "correct the clocks on this machine and on the certificate's issuer",
     "is not valid for this host name": "reissue it for this host name, or use a name that it lists",
+    "serves only its own account": "run this as the node's account, or start the node with --tls or --insecure",
     "the node does not use TLS": "restart the node with --tls, or run this command without --tls",
 }
 

@@ -53,6 +53,7 @@ def dead(node_id: int) -> NodeStatus:
         ("the node's certificate is not valid yet", "correct the clocks"),
         ("the node's certificate is not valid for this host name", "reissue it for this host name"),
         ("the node does not use TLS", "restart the node with --tls"),
+        ("without TLS, the node serves only its own account and root", "run this as the node's account"),
         (
             "the node rejected this certificate: here/tls.crt: certificate has expired",
             "use --tls to give a directory",

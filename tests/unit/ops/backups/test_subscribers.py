@@ -9,6 +9,7 @@ from raftstorage.ops.backups.subscribers import (
     subscriber_location,
 )
 from raftstorage.ops.output.errors import CommandError
+from raftstorage.proto.sites import SITE_SUBSCRIBER_PREFIX
 
 LONG = f"s3://bucket/{'x' * MAX_NAME_CHARACTERS}"
 DIRECTORY = f"databases/{'a' * 32}"
@@ -35,6 +36,7 @@ SUBSCRIBERS = {
         ("s3://set/", ["set", "set/shop"], []),
         (f"s3://set/{DIRECTORY}", ["set/shop"], []),
         ("s3://set 11111111", ["set"], ["set/shop"]),
+        (f"s3://set/{DIRECTORY} 22222222", ["set/shop"], []),
         ("s3://reused 44444444", ["lost"], []),
         ("s3://set2", ["set2", "set2 marker"], []),
         ("s3://set2 rejected", ["set2 marker"], []),
@@ -52,6 +54,12 @@ def test_a_name_selects_one_subscriber_and_a_location_selects_a_set(wanted, sele
 def test_an_ambiguous_or_unknown_location_selects_nothing(wanted, problem):
     with pytest.raises(CommandError, match=f"{problem}.*'secondary', 'secondary' in host/shop"):
         select_subscribers(list(SUBSCRIBERS.values()), wanted, "host")
+
+
+def test_a_repeated_command_does_not_select_the_site_of_another_database():
+    name = f"{SITE_SUBSCRIBER_PREFIX}1"
+    with pytest.raises(CommandError, match="no subscriber"):
+        select_subscribers([Subscriber("host/shop", name)], name, "host")
 
 
 def test_a_long_location_leaves_room_for_the_id():
