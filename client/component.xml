@@ -38,7 +38,7 @@
     </key>
 
     <!-- Generated from client/options.py by `python -m docs.generate`. Described in client-options.md. -->
-    <key name="storage" datatype="raftstorage.proto.addresses.FallbackName"/>
+    <key name="storage" datatype="string"/>
     <key name="read-only" datatype="raftstorage.proto.util.text.parse_boolean"/>
     <key name="wait" datatype="raftstorage.proto.util.text.parse_boolean"/>
     <key name="wait-timeout" datatype="raftstorage.proto.util.text.parse_duration"/>

@@ -20,7 +20,7 @@ from numbers import Integral, Real
 from pathlib import Path
 from typing import Any, NamedTuple, ParamSpec, TypeVar
 
-from raftstorage.proto.addresses import FallbackName, normalize_location, split_address
+from raftstorage.proto.addresses import normalize_location, split_address
 from raftstorage.proto.transport.tls import TlsFiles
 from raftstorage.proto.util.text import parse_boolean, parse_duration, parse_percent, parse_size
 
@@ -140,7 +140,7 @@ _LIMIT = Option(parse_size, "an integer number of bytes", _instance_of(Integral)
 #: The options of `ClientStorage`. Tokens, addresses and the range of the size limits are checked where they are
 #: used. ZConfig spells the names with "-" instead of "_".
 STORAGE_OPTIONS = {
-    "storage": Option(FallbackName, "a database name", _instance_of(str)).or_none(),
+    "storage": Option(str, "a database name", _instance_of(str)).or_none(),
     "read_only": _FLAG,
     "wait": _FLAG,
     "wait_timeout": _TIMEOUT,

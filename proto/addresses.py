@@ -17,16 +17,6 @@ URI_SCHEMES = (CLUSTER_SCHEME, EMBEDDED_SCHEME)
 Addresses = str | tuple[str, int] | Iterable[str | tuple[str, int]]
 
 
-class FallbackName(str):
-    """A database name from ZEO's `storage` key in a configuration file or a URI.
-
-    Earlier releases ignored that key. So that such configurations keep working, the name selects the default
-    database as long as the cluster has no named databases. A plain string must name an existing database.
-    """
-
-    __slots__ = ()
-
-
 def is_embedded(address: str) -> bool:
     """Return whether the address has the form embedded:DIR."""
     return address.lstrip().startswith(EMBEDDED_PREFIX)
@@ -134,7 +124,7 @@ def parse_location(addresses: Addresses, database: str | None = None) -> tuple[t
     split = [split_database(part) for part in list_addresses(addresses)]
     names = dict.fromkeys(name for _, name in split if name)  # an ordered set
     if database:
-        names.setdefault(database if isinstance(database, FallbackName) else check_name(database))
+        names.setdefault(check_name(database))
     if len(names) > 1:
         raise ValueError(f"several databases are named ({', '.join(map(repr, names))}): give only one name")
     return parse_addresses(address for address, _ in split), next(iter(names), "")
@@ -147,10 +137,11 @@ def normalize_location(addresses: Addresses) -> tuple[str, ...]:
 
 
 def check_embedded_name(database: str | None) -> str:
-    """Return the name to send to an embedded node. Raises ValueError if it can only be a named database."""
-    if database and not (is_default_name(database) or isinstance(database, FallbackName)):
+    """Return the name to send to an embedded node. Raises ValueError if it is not the default database's."""
+    if database and not is_default_name(database):
         raise ValueError(
-            f"cannot open the database {database!r}: an embedded directory opens only its default database. Run "
-            "`raftstorage serve` on the directory, and connect to that node"
+            f"cannot open the database {database!r}: an embedded directory opens only its default database. If "
+            "that has your data, remove the `storage` key. For a named database, run `raftstorage serve` on the "
+            "directory, and connect to that node"
         )
     return database or ""

@@ -3,12 +3,19 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Mapping, Sequence
 
 #: The name of the default database, which is ZEO's default storage name. An empty name means the same.
 DEFAULT_DATABASE = "1"
 MAX_NAME_CHARS = 63
 #: The maximum number of databases that one transaction can change atomically.
 MAX_JOINT_PARTICIPANTS = 16
+#: The names that are reserved for the databases of `helm test` and of drills, which hold no application's data.
+CHECK_DATABASES = ("raftstorage-checks", "drill")
+#: Starts the report of a copy that has only the default database, although the operator has not chosen that.
+OMISSION_PREFIX = "it leaves out "
+#: A message names at most this many databases.
+MAX_NAMED_DATABASES = 5
 
 _NAME = re.compile(rf"[A-Za-z0-9][A-Za-z0-9_.-]{{0,{MAX_NAME_CHARS - 1}}}")
 
@@ -31,3 +38,15 @@ def check_name(name: str) -> str:
             "'_', '.' or '-', starting with a letter or a digit"
         )
     return name
+
+
+def select_with_data(last_tids: Mapping[str, bytes]) -> list[str]:
+    """Return the sorted names of the databases that hold an application's data, given their last tids by name."""
+    return sorted(name for name, tid in last_tids.items() if any(tid) and name not in CHECK_DATABASES)
+
+
+def format_names(names: Sequence[str]) -> str:
+    """Return a phrase such as "the databases blog, shop"."""
+    more = len(names) - MAX_NAMED_DATABASES
+    listed = ", ".join(names[:MAX_NAMED_DATABASES]) + (f" and {more} more" if more > 0 else "")
+    return f"the database{'s' * (len(names) > 1)} {listed}"

@@ -23,3 +23,9 @@ class Finding:
 
     def __str__(self) -> str:
         return f"{self.text}\n  -> {self.advice}"
+
+
+class OmissionFinding(Finding):
+    """A copy works, but leaves out databases. That makes it no less safe to restart a node."""
+
+    __slots__ = ()

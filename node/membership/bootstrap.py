@@ -1,8 +1,8 @@
 """Determines a starting node's identity: from its data directory, by bootstrapping a cluster, or by joining one.
 
 Kubernetes starts a pod with an empty volume in the same way on first installation and after a disk was lost.
-Bootstrapping in the second case would create an empty database next to the real one. With `--rejoin`, a node
-therefore bootstraps only if all other nodes report that they are empty too.
+Bootstrapping in the second case would create an empty database next to the real one. With several members or
+`--rejoin`, a node therefore bootstraps only if all other nodes report that they are empty too.
 
 A missing response proves nothing, however long the node waits: DNS names may not resolve yet, the network may be
 partitioned, and a node with data may be slow to start. A majority of empty nodes is not enough either, because two
@@ -47,6 +47,10 @@ from raftstorage.node.wal import Wal
 #: How long a starting node waits for an answer at its own address. A pod's name may still lead to its old IP
 #: address, where nothing answers, so every restart can take this much longer.
 TWIN_TIMEOUT_SECONDS = 1.0
+FIRST_START_ADVICE = (
+    ". Start the missing nodes. If this cluster has never had data, you can start without them: run this node "
+    "once with --no-rejoin"
+)
 
 
 class PeerState(Enum):
@@ -113,7 +117,8 @@ async def should_bootstrap(peers: PeerProbe) -> bool:
             log.info("%s the cluster: %s", action, id_state.value if states else "there are no other nodes")
             return decided is BootstrapDecision.BOOTSTRAP
         waiting = describe_peer_states(states, peers.errors)
-        remind(f"this node is empty, and is waiting to learn whether a cluster exists: {waiting}")
+        advice = "" if PeerState.IN_CLUSTER in states.values() else FIRST_START_ADVICE
+        remind(f"this node is empty, and is waiting to learn whether a cluster exists: {waiting}{advice}")
         # Keep the backoff short, so that a first installation is not delayed.
         await asyncio.sleep(backoff_delay(min(attempt, 1)))
     raise AssertionError("unreachable: the retry loop never ends")
@@ -148,18 +153,18 @@ async def resolve_identity(directory: NodeDirectory, options: NodeOptions, versi
         # Only a directory of format 1 needs the original list, because it has not stored its members.
         if found.identity.instance:
             wanted = replace(wanted, cluster_id=options.cluster_id)
-        if not options.rejoin:
-            return directory.claim(wanted)
-        if await _is_still_member(directory, found.identity, options):
-            # The node may have rejoined under a different id than the one in its options.
-            return directory.claim(replace(wanted, node_id=0))
+        if _is_rejoining(options) and _may_have_other_id(found.identity, options):
+            wanted = replace(wanted, node_id=0)
+        identity = directory.claim(wanted)
+        if not _is_rejoining(options) or await _is_still_member(directory, found.identity, options):
+            return identity
         log.warning(
             "node %d has an empty log and was removed from the cluster or replaced; joining as a new member",
             found.identity.node_id,
         )
         directory.write(NodeMetadata(NodeIdentity("", 0, {}, new_instance())))
         return await _join_cluster(directory, options, versions)
-    if options.rejoin and options.members and (found is not None or not await _should_bootstrap(options)):
+    if _is_rejoining(options) and options.members and (found is not None or not await _should_bootstrap(options)):
         return await _join_cluster(directory, options, versions)
     if options.members:
         if found is not None:
@@ -182,6 +187,20 @@ async def resolve_identity(directory: NodeDirectory, options: NodeOptions, versi
         "one, or --standby to wait to be added. If you expected data here, do not bootstrap: check the path and "
         "the mount, and if no node has the data any more, restore the backup (docs/operations/restore.md)"
     )
+
+
+def _is_rejoining(options: NodeOptions) -> bool:
+    """Return whether an empty node looks for an existing cluster, instead of assuming that all nodes are empty."""
+    return options.may_rejoin and (options.rejoin or len(options.members) > 1)
+
+
+def _may_have_other_id(identity: NodeIdentity, options: NodeOptions) -> bool:
+    """Return whether a directory may run under another id than `--id`.
+
+    A node that has joined got its id from the cluster. A restored database is always node 1, and `--rejoin` lets
+    any machine found the cluster with it.
+    """
+    return not identity.members or (options.rejoin and len(identity.members) == 1)
 
 
 async def check_member_list(options: NodeOptions, identity: NodeIdentity, members: Mapping[int, str]) -> None:
@@ -226,9 +245,9 @@ async def _check_founder(options: NodeOptions, identity: NodeIdentity) -> None:
     another restored copy, and the addresses in `--member` would then lead to two clusters.
     """
     problem = f"cannot start a cluster from the restored or embedded database in {options.directory}"
-    if options.others and not options.rejoin:
+    if options.others and not _is_rejoining(options):
         raise DirectoryError(
-            f"{problem}: the other nodes in --member would bootstrap an empty cluster. Give all nodes --rejoin"
+            f"{problem}: the other nodes in --member would bootstrap an empty cluster. Remove --no-rejoin"
         )
     remind = PeriodicLog()
     for attempt in itertools.count():
@@ -363,7 +382,7 @@ async def _join_cluster(directory: NodeDirectory, options: NodeOptions, versions
             own = f"{own.rpartition(':')[0]}:{port}"
         # With `--rejoin`, giving up would only cause a restart. Keep waiting instead, and keep answering other
         # nodes.
-        timeout = math.inf if options.rejoin else options.join_seconds
+        timeout = math.inf if _is_rejoining(options) else options.join_seconds
         identity = await join(directory, addresses, own, vote=not learner, versions=versions, timeout=timeout)
         service.report_joined(identity.node_id)
         return identity

@@ -3,12 +3,18 @@
 from __future__ import annotations
 
 import os
-from typing import Annotated, Any, Self
+from typing import Annotated, Any
 from urllib.parse import parse_qsl
 
 import typer
-from raftstorage.ops.output.terminal import DeferredOption, echo
-from raftstorage.proto.addresses import CLUSTER_SCHEME, EMBEDDED_SCHEME, URI_SCHEMES
+from raftstorage.ops.output.terminal import echo
+from raftstorage.proto.addresses import (
+    CLUSTER_SCHEME,
+    EMBEDDED_SCHEME,
+    URI_SCHEMES,
+    check_embedded_name,
+    split_database,
+)
 from raftstorage.proto.databases import is_default_name
 from raftstorage.proto.transport.tls import TLS_VARIABLE, TOKEN_VARIABLE
 from raftstorage.proto.util.text import parse_boolean
@@ -134,7 +140,10 @@ def apply_uri(database: str) -> str:
     storage = options.get("storage", "")
     if location.startswith(EMBEDDED_SCHEME):
         directory = f"embedded:{location.removeprefix(EMBEDDED_SCHEME)}"
-        return directory if is_default_name(storage) else _EmbeddedStorageUri(directory, storage)
+        try:
+            return _ChosenDefault(directory) if check_embedded_name(storage) else directory
+        except ValueError as error:
+            raise typer.BadParameter(str(error)) from None
     if not location.startswith(CLUSTER_SCHEME):
         return database
     addresses = location.removeprefix(CLUSTER_SCHEME).removesuffix("/")
@@ -144,37 +153,20 @@ def apply_uri(database: str) -> str:
     path = addresses.partition("/")[2]
     if path and storage and path != storage:
         raise typer.BadParameter(f"the URI names two databases, {path!r} and {storage!r}: give only one name")
-    return addresses if path or is_default_name(storage) else _StorageUri(f"{addresses}/{storage}")
+    if path or not storage:
+        return addresses
+    return _ChosenDefault(addresses) if is_default_name(storage) else f"{addresses}/{storage}"
 
 
-class _StorageUri(DeferredOption):
-    """The addresses and name from a URI with `?storage=NAME`. Only the cluster knows what that name selects."""
+class _ChosenDefault(str):
+    """The location from a URI with `?storage=1`, which the commands that cover all databases accept too."""
 
     __slots__ = ()
 
-    def resolve(self, timeout: float, *, is_required: bool) -> str:
-        from raftstorage.ops.admin.databases import resolve_storage_name
 
-        addresses, _, name = self.partition("/")
-        return resolve_storage_name(addresses, name, timeout, is_required=is_required)
-
-
-class _EmbeddedStorageUri(DeferredOption):
-    """The embedded:DIR from a URI with `?storage=NAME`. The name must select the directory's default database."""
-
-    __slots__ = ("_name",)
-    _name: str
-
-    def __new__(cls, location: str, name: str) -> Self:
-        self = super().__new__(cls, location)
-        self._name = name
-        return self
-
-    def resolve(self, timeout: float, *, is_required: bool) -> str:
-        from raftstorage.ops.admin.databases import check_embedded_storage_name
-
-        check_embedded_storage_name(str(self), self._name)
-        return str(self)
+def has_database_name(addresses: str) -> bool:
+    """Return whether the value of a `database_option` names a database, even if that is the default database."""
+    return isinstance(addresses, _ChosenDefault) or bool(split_database(addresses)[1])
 
 
 def _create_argument() -> Any:

@@ -8,7 +8,6 @@ from typing import Annotated, Any
 
 import typer
 from raftstorage.ops.arguments.database import database_option, database_uri_option
-from raftstorage.ops.output.terminal import PER_NODE
 from raftstorage.proto.tids import format_tid_time, is_relative_time, parse_point_in_time
 from raftstorage.proto.util.presence import exists, is_directory
 from raftstorage.proto.util.text import parse_duration
@@ -84,12 +83,20 @@ WithOption = Annotated[
         "--with", metavar="NAME", help="Also change this database of the cluster, in the same commit. Repeatable."
     ),
 ]
+WithoutOption = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--without",
+        metavar="NAME",
+        help="Leave this database as it is, although it has a part of the reversed transactions. Repeatable.",
+    ),
+]
 BackupLocation = Annotated[
     str, typer.Argument(metavar="LOCATION", help="A directory, s3://BUCKET/PREFIX, gs://BUCKET/PREFIX or az://...")
 ]
 JsonOption = Annotated[bool, typer.Option("--json", help="Print JSON.")]
 ClusterTimeout = Annotated[float, timeout_option("How long to wait for the cluster.")]
-NodeTimeout = Annotated[float, timeout_option("How long to wait for a node."), PER_NODE]
+NodeTimeout = Annotated[float, timeout_option("How long to wait for a node.")]
 LeaderTimeout = Annotated[float, timeout_option("How long to wait for a leader.")]
 #: None selects the default addresses. It is not an error if no node listens at some of the default addresses.
 NodeAddresses = Annotated[str | None, database_option()]

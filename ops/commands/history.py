@@ -18,6 +18,7 @@ from raftstorage.ops.arguments.options import (
     DatabaseOption,
     JsonOption,
     WithOption,
+    WithoutOption,
     time_option,
 )
 from raftstorage.ops.connect.storages import locate_siblings, open_client, require_existing
@@ -157,6 +158,7 @@ def undo(
     addresses: ChangedDatabaseOption = DEFAULT_ADDRESSES,
     wait_timeout: ClusterTimeout = 10.0,
     with_: WithOption = None,
+    without: WithoutOption = None,
 ) -> None:
     """Undo transactions atomically, in one new transaction. If that fails, print why and exit with status 1.
 
@@ -164,7 +166,7 @@ def undo(
     conflict. BTrees and collection indexes do. For an application class, install the application here and pass
     --resolve. Without --resolve, no application class is imported.
 
-    If a transaction changed several databases, name the others with --with. The command warns if one is missing.
+    If a transaction changed several databases, name each of the others with --with or --without.
     """
     parsed_tids = [parse_tid(tid) for tid in tids]
     if dry_run:
@@ -174,14 +176,19 @@ def undo(
         storage, *others = (stack.enter_context(open_client(each, wait_timeout, "undo")) for each in locations)
         from raftstorage.client.cluster.calls.filling import require_not_filling
         from raftstorage.ops.inspection import undo as module
-        from raftstorage.ops.inspection.joint import describe_split_commits
+        from raftstorage.ops.inspection.joint import check_split_commits
         from raftstorage.ops.inspection.memory_limit import limit_memory
 
         for each in (storage, *others):
             require_not_filling(each.cluster, "undo in")
         stack.enter_context(limit_memory())
-        advice = "undo that part too: " + ("add --with {name}" if dry_run else "run this command on {name}")
-        warnings = describe_split_commits([each.cluster for each in (storage, *others)], parsed_tids, advice)
+        warnings = check_split_commits(
+            [each.cluster for each in (storage, *others)],
+            parsed_tids,
+            waived=without,
+            advice="To undo that part too, add --with {name}",
+            dry_run=dry_run,
+        )
         # This logger prints a traceback when a class fails to resolve a conflict. The conflict is reported anyway.
         logging.getLogger("raftstorage.client.objects.records.conflict_resolution").setLevel(logging.CRITICAL)
         max_changes = None if as_json else module.MAX_LISTED_OBJECTS

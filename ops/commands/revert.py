@@ -15,10 +15,16 @@ from raftstorage.client.cluster.calls.filling import require_not_filling
 from raftstorage.client.cluster.calls.times import resolve_time
 from raftstorage.ops.addresses import DEFAULT_ADDRESSES
 from raftstorage.ops.arguments.backup_key import with_key_file
-from raftstorage.ops.arguments.options import ChangedDatabaseOption, ClusterTimeout, JsonOption, time_option
+from raftstorage.ops.arguments.options import (
+    ChangedDatabaseOption,
+    ClusterTimeout,
+    JsonOption,
+    WithoutOption,
+    time_option,
+)
 from raftstorage.ops.connect.clusters import open_cluster
 from raftstorage.ops.connect.storages import check_addresses, open_objects
-from raftstorage.ops.inspection.joint import MAX_LATEST_TIDS, describe_split_commits
+from raftstorage.ops.inspection.joint import check_split_commits, iter_later_transactions
 from raftstorage.ops.output.errors import CommandError
 from raftstorage.ops.output.progress import track_items
 from raftstorage.ops.output.terminal import cli_command, echo, print_json
@@ -81,6 +87,7 @@ def revert(
         bool, typer.Option("--dry-run", help="List what would change, and change nothing.")
     ] = False,
     as_json: JsonOption = False,
+    without: WithoutOption = None,
 ) -> None:
     """Revert a folder and its contents to an earlier state, while applications keep running.
 
@@ -105,7 +112,7 @@ def revert(
     policy: SharedPolicy = "skip" if shared is Shared.SKIP else "include"
     with (
         _open_database(addresses, wait_timeout, read_only=dry_run) as db,
-        _open_snapshot(db, at, backup, force) as (past, reached, check_identity),
+        _open_snapshot(db, at, backup, force) as (past, past_tid, reached, check_identity),
     ):
 
         def run(connection: Connection) -> tuple[dict[str, Any], str]:
@@ -127,7 +134,7 @@ def revert(
             is_refused = bool(plan.shared) and shared is None
             report = {"path": path, "at": reached, "dry_run": dry_run, "refused": is_refused}
             report |= _describe_plan(connection, past, plan, target)
-            report["warnings"] = _find_warnings(connection, plan)
+            report["warnings"] = _check_other_databases(connection, plan, past_tid, without, dry_run=dry_run)
             listing = describe_shared(connection, plan)
             if not dry_run and not is_refused:
                 with track_items("reverting", "objects", len(plan.changed)) as advance:
@@ -214,32 +221,39 @@ def _open_database(addresses: str, wait_timeout: float, *, read_only: bool) -> I
 @contextmanager
 def _open_snapshot(
     db: Database, at: str, backup: str, force: bool
-) -> Iterator[tuple[Connection, str, Callable[[Iterable[bytes]], None]]]:
-    """Yield a historical connection, its time, and a check of the oids that a revert takes from it.
+) -> Iterator[tuple[Connection, bytes, str, Callable[[Iterable[bytes]], None]]]:
+    """Yield a historical connection, its tid and time, and a check of the oids that a revert takes from it.
 
     For a backup, the time is that of a transaction up to `at`.
     """
     from raftstorage.client import open as open_database
 
     if not backup:
-        with db.at(_resolve_time(db, at)) as past:
-            yield past, format_tid_time(parse_point_in_time(at)), lambda oids: None
+        tid = _resolve_time(db, at)
+        with db.at(tid) as past:
+            yield past, tid, format_tid_time(parse_point_in_time(at)), lambda oids: None
         return
     from raftstorage.ops.backups.revert_source import RevertSource
 
     source = RevertSource(backup, at, db.storage, force=force)
     with open_database(source.backup) as old, old.connect() as past:
-        yield past, format_tid_time(old.storage.lastTransaction()), source.check_identity
+        tid = old.storage.lastTransaction()
+        yield past, tid, format_tid_time(tid), source.check_identity
 
 
-def _find_warnings(connection: Connection, plan: RevertPlan) -> list[str]:
-    """Warn if a reverted object was last changed by a joint commit, or if another database may share it."""
-    from raftstorage.client.objects.mvcc import current_serial
-
-    tids = {current_serial(connection, oid) for oid in plan.changed[:MAX_LATEST_TIDS]} - {Z64}
-    advice = "the two may no longer match. `raftstorage undo --with {name}` reverses a transaction in both"
+def _check_other_databases(
+    connection: Connection, plan: RevertPlan, past_tid: bytes, waived: list[str] | None, *, dry_run: bool
+) -> list[str]:
+    """Refuse to revert a part of a joint commit. Returns warnings, as if another database may share an object."""
     cluster = connection.db().storage.cluster
-    warnings = describe_split_commits([cluster], tids, advice)
+    warnings = check_split_commits(
+        [cluster],
+        (each.tid for each in iter_later_transactions(cluster, past_tid)),
+        waived=waived,
+        advice="To reverse it in both, use `raftstorage undo --with {name}`",
+        dry_run=dry_run,
+        oids=set(plan.changed),
+    )
     if plan.changed and gc_marker.is_or_was_marked(cluster):
         warnings.append("other databases may refer to these objects, which does not list them as shared")
     return warnings

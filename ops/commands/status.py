@@ -6,6 +6,7 @@ from dataclasses import asdict
 from typing import Annotated
 
 import typer
+from raftstorage.node.diagnostics.finding import OmissionFinding
 from raftstorage.node.diagnostics.findings import assess_health, diagnose
 from raftstorage.ops.admin import status_json
 from raftstorage.ops.admin.polling import query_cluster
@@ -17,6 +18,8 @@ from rich.console import Console
 
 #: glibc waits 5 s for a dead name server before it asks the next one.
 DNS_TIMEOUT_SECONDS = 7.0
+#: Exit status of --strict if copies that leave out databases are the only problem. Restart loops continue then.
+EXIT_OMISSION = 3
 
 
 @cli_command
@@ -26,7 +29,12 @@ def status(
     as_json: JsonOption = False,
     timeout: NodeTimeout = 2.0,
     strict: Annotated[
-        bool, typer.Option("--strict", help="Also exit with status 1 if the cluster is degraded.")
+        bool,
+        typer.Option(
+            "--strict",
+            help="Also exit with status 1 if the cluster is degraded, or with 3 if the only problem is that a "
+            "backup or a secondary site leaves out databases.",
+        ),
     ] = False,
 ) -> None:
     """Show the state of every node, any problems, and how to fix them.
@@ -49,4 +57,6 @@ def status(
         print_findings(statuses, console)
     health = assess_health(statuses)
     if health == "unavailable" or (strict and health == "degraded"):
-        raise typer.Exit(1)
+        problems = [each for each in diagnose(statuses) if not each.advisory]
+        only_omits = health == "degraded" and all(isinstance(each, OmissionFinding) for each in problems)
+        raise typer.Exit(EXIT_OMISSION if only_omits else 1)

@@ -1,12 +1,12 @@
 """Finds the other databases that took part in a database's transactions.
 
-The parts of a joint commit have the same tid. So do a transaction and its restored copy, so the result is good for
-a warning, and the operator decides which databases belong together.
+The parts of a joint commit have the same tid. So do a transaction and its restored copy, so the operator decides
+which databases belong together. A command refuses until --with includes the other one, or --without waives it.
 """
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Container, Iterable, Iterator
 from itertools import takewhile
 
 from raftstorage.client.cluster import Call, Cluster
@@ -14,69 +14,97 @@ from raftstorage.client.errors import ClusterError
 from raftstorage.client.storage.history.snapshot_reader import SnapshotReader
 from raftstorage.client.zodb import POSException
 from raftstorage.ops.connect.clusters import open_cluster
+from raftstorage.ops.output.errors import CommandError
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.addresses import EMBEDDED_PREFIX, UNIX_PREFIX, join_database
 from raftstorage.proto.tids import next_tid
 
-#: The number of transactions in one request, and the number that `latest_tids` returns at most.
-PAGE_SIZE, MAX_LATEST_TIDS = 100, 10_000
+#: The number of transactions in one request.
+PAGE_SIZE = 100
 
 
-def latest_tids(cluster: Cluster, after: bytes) -> list[bytes]:
-    """Return the tids of the latest transactions after the tid `after`."""
-    found: list[bytes] = []
+def iter_later_transactions(cluster: Cluster, after: bytes) -> Iterator[pb.CommittedTransaction]:
+    """Yield the transactions after the tid `after`, latest first."""
     before, last = b"", cluster.read_point()
     while True:
         page = _read_log(cluster, before, last)
-        found += takewhile(lambda tid: tid > after, (each.tid for each in page.transactions))
+        yield from takewhile(lambda each: each.tid > after, page.transactions)
         before = page.before
-        if before <= after or len(found) >= MAX_LATEST_TIDS:
-            return found
+        if before <= after:
+            return
 
 
-def describe_split_commits(changed: Collection[Cluster], tids: Iterable[bytes], advice: str) -> list[str]:
-    """Return a warning for each readable database, other than the `changed` ones, that has one of the `tids`.
+def check_split_commits(
+    changed: Collection[Cluster],
+    tids: Iterable[bytes],
+    *,
+    waived: Collection[str] | None,
+    advice: str,
+    dry_run: bool,
+    oids: Container[bytes] | None = None,
+) -> list[str]:
+    """Raise CommandError if reversing the `tids` in the `changed` databases may split a joint commit.
 
-    In `advice`, {name} stands for the name of that database.
+    A dry run returns the reasons instead. `waived` names the databases that may stay as they are. In `advice`,
+    {name} stands for the other database. With `oids`, only the changes of these objects are reversed.
     """
-    cluster, ordered = next(iter(changed)), sorted(set(tids))
-    if not ordered or cluster.location.startswith((EMBEDDED_PREFIX, UNIX_PREFIX)):
-        return []
+    reasons = [
+        f"{reason}. {advice.format(name=name)}. If {name} is only a copy, or should stay as it is, add "
+        f"--without {name}"
+        for name, reason in _find_split_commits(changed, tids, waived or (), oids)
+    ]
+    if reasons and not dry_run:
+        raise CommandError("\n".join(["nothing was changed, because that could split a transaction:", *reasons]))
+    return reasons
+
+
+def _find_split_commits(
+    changed: Collection[Cluster], tids: Iterable[bytes], waived: Collection[str], oids: Container[bytes] | None
+) -> Iterator[tuple[str, str]]:
+    """Yield the name of each other readable database that has, or may have, one of the `tids`, and the reason."""
+    cluster = next(iter(changed))
+    if cluster.location.startswith((EMBEDDED_PREFIX, UNIX_PREFIX)):
+        return
     own_ids, nodes = {each.cluster_id for each in changed}, ",".join(cluster.addresses)
     call = Call("read_barrier", pb.ReadBarrier(all_databases=True))
     databases = cluster.read(call, leader_first=True).read_point.databases
-    warnings = []
-    for name, last in sorted(databases.items()) if len(databases) > len(changed) else ():
-        if last < ordered[0]:
+    if len(databases) <= len(changed):
+        return
+    ordered = sorted(set(tids))
+    for name, last in sorted(databases.items()):
+        if name in waived or not ordered or last < ordered[0]:
             continue
         try:
             with open_cluster(join_database(nodes, name), "raftstorage", cluster.wait_timeout) as other:
-                shared = None if other.cluster_id in own_ids else _find_split(changed, other, ordered, last)
+                shared = None if other.cluster_id in own_ids else _find_split(changed, other, ordered, last, oids)
         except ClusterError as error:
-            warnings.append(f"cannot check whether the database {name} took part in these transactions: {error}")
+            yield name, f"cannot check whether the database {name} took part in these transactions: {error}"
             continue
         if shared is not None:
-            warnings.append(
-                f"transaction {shared.hex()} is also in the database {name}, which stays as it is. Unless {name} "
-                f"is only a copy, {advice.format(name=name)}"
-            )
-    return warnings
+            yield name, f"transaction {shared.hex()} is also in the database {name}"
 
 
-def _find_split(changed: Collection[Cluster], other: Cluster, ascending: list[bytes], last: bytes) -> bytes | None:
+def _find_split(
+    changed: Collection[Cluster],
+    other: Cluster,
+    ascending: list[bytes],
+    last: bytes,
+    oids: Container[bytes] | None,
+) -> bytes | None:
     """Return the latest of the tids that wrote to `other`, and also to one of the `changed` databases.
 
     A database in which a transaction has only checked its reads has that tid too, but nothing to undo.
     """
     for tid in _iter_shared(other, ascending.copy(), last):
-        if _has_records(other, tid) and any(_has_records(each, tid) for each in changed):
+        if _has_records(other, tid) and any(_has_records(each, tid, oids) for each in changed):
             return tid
     return None
 
 
-def _has_records(cluster: Cluster, tid: bytes) -> bool:
+def _has_records(cluster: Cluster, tid: bytes, oids: Container[bytes] | None = None) -> bool:
     try:
-        return any(page.records for page in SnapshotReader(cluster, cluster.read_point()).iter_transaction(tid))
+        pages = SnapshotReader(cluster, cluster.read_point()).iter_transaction(tid)
+        return any(oids is None or record.oid in oids for page in pages for record in page.records)
     except POSException.POSError:  # for example after a pack
         return True
 

@@ -20,7 +20,7 @@ from functools import wraps
 from io import TextIOWrapper
 from pathlib import Path
 from types import FrameType
-from typing import Annotated, Any, NoReturn, ParamSpec, get_args
+from typing import Annotated, Any, NoReturn, ParamSpec
 
 import typer
 from raftstorage.node.diagnostics.overview import NO_VALUE
@@ -42,8 +42,6 @@ _ERROR_HANDLER_NAME = "raftstorage.ascii_fallback"
 #: ASCII replacements for the symbols that commands print. Sparkline bars become digits for their heights.
 _ASCII_REPLACEMENTS = {NO_VALUE: "-", "✓": "+", **dict(zip("▁▂▃▄▅▆▇█", "12345678", strict=True))}
 
-#: Marks the --timeout of a command that has a result even if no node responds, such as a list of silent nodes.
-PER_NODE = object()
 #: A command with a parameter of one of these names connects to nodes.
 _ADDRESS_PARAMETERS = frozenset({"addresses", "to", "from_", "target"})
 _TlsOption = Annotated[
@@ -57,25 +55,11 @@ _TlsOption = Annotated[
 ]
 
 
-class DeferredOption(str):
-    """An option value that is resolved by asking the cluster, which is possible only after --tls is applied."""
-
-    __slots__ = ()
-
-    def resolve(self, timeout: float, *, is_required: bool) -> str:
-        """Return the value that the command receives. `timeout` is the command's --timeout, or 0.
-
-        If `is_required`, a silent cluster is an error, because the command would only wait for it again.
-        """
-        raise NotImplementedError
-
-
 def cli_command(command: Callable[P, None]) -> Callable[P, None]:
     """Add error and signal handling to a command function, and --tls if the command connects to nodes."""
     # typer before 0.29.5 ignores string annotations in an explicit `__signature__`.
     signature = inspect.signature(command, eval_str=True)
     connects = bool(_ADDRESS_PARAMETERS & signature.parameters.keys())
-    is_per_node = any(PER_NODE in get_args(each.annotation) for each in signature.parameters.values())
 
     @wraps(command)
     def guarded(*args: P.args, **kwargs: P.kwargs) -> None:
@@ -87,12 +71,8 @@ def cli_command(command: Callable[P, None]) -> Callable[P, None]:
             # The variable refers to an existing cluster, not to the cluster that this command starts.
             os.environ.pop(TLS_VARIABLE, None)
         _install_encoding_fallback()
-        timeout: Any = kwargs.get("timeout") or kwargs.get("wait_timeout") or 0.0
         try:
             with _exit_on_signals():
-                for name, value in kwargs.items():
-                    if isinstance(value, DeferredOption):
-                        kwargs[name] = value.resolve(timeout, is_required=bool(timeout) and not is_per_node)
                 command(*args, **kwargs)
         except KeyboardInterrupt:
             raise typer.Exit(130) from None

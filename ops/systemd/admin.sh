@@ -81,5 +81,5 @@ as_node() {       # runs a command with a node's account, certificate and keys
       -E RAFTSTORAGE_BACKUP_KEY_FILE=/etc/raftstorage/backup.key -E TMPDIR=/var/tmp /opt/raftstorage/bin/raftstorage "${@:2}"
 }
 wait_until_healthy() {
-    until raftstorage status --cluster $nodes --strict; do sleep 5; done
+    until raftstorage status --cluster $nodes --strict || [ $? = 3 ]; do sleep 5; done  # 3: a copy omits databases
 }

@@ -177,7 +177,8 @@ class NodeConfig:
     # This is for supervisors such as Kubernetes, which cannot inspect the cluster before they start a node.
     rejoin: bool = _option(
         Group.CLUSTER, "", False,
-        "With an empty --dir: bootstrap only if all other nodes are empty too, and otherwise join their cluster.",
+        "With an empty --dir: bootstrap only if all other nodes are empty too, and otherwise join their cluster. "
+        "This is the default with several --member.",
     )
     max_blob_bytes: int = _option(
         Group.LIMITS, "SIZE", 0, "Maximum size of one blob. By default, or with 0, only disk space limits it.",
@@ -269,6 +270,12 @@ class NodeConfig:
     )
     machine: str = _option(
         Group.PROGRAMS, "NAME", "", "This node's machine, so that `status` reports voters that share one."
+    )
+    may_rejoin: bool = _option(
+        Group.CLUSTER, "", True,
+        "With an empty --dir: bootstrap without waiting for the other members, even with --rejoin. Use it only "
+        "for the first start of a new cluster.",
+        name="--no-rejoin",
     )
 
 

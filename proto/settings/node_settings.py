@@ -34,7 +34,7 @@ _OPTIONS = {
 _PATH_FLAGS = [flag.name for flag in _OPTIONS.values() if flag.metavar == "PATH"]
 #: The mutually exclusive ways for an empty node to find its cluster, each with the options that may accompany it.
 _BOOTSTRAP_FLAGS = {
-    "--member": {"--rejoin", "--ask"},
+    "--member": {"--rejoin", "--no-rejoin", "--ask"},
     "--join": {"--rejoin", "--ask", "--learner"},
     "--standby": set(),
     "--alone": set(),
@@ -141,7 +141,9 @@ def _resolve_location(text: str, base: Path) -> str:
 
     Older releases resolved it against the working directory. A directory that exists only there is still used.
     """
-    location = parse_location(text)
+    if ":" in text and os.access(base / text, os.F_OK):  # an existing name that resembles a remote location
+        text = str((base / text).absolute())
+    location = Path(text) if text.startswith("./") else parse_location(text)
     if isinstance(location, str) or location.is_absolute():
         return text
     path = expand_path(str(location), base)

@@ -6,7 +6,7 @@ their own pipe, because a command's output may quote whatever a tenant has store
 
 from collections.abc import Collection, Iterable, Mapping
 
-from raftstorage.proto.databases import DEFAULT_DATABASE
+from raftstorage.proto.databases import CHECK_DATABASES, DEFAULT_DATABASE
 from raftstorage.proto.util.text import parse_duration
 
 BACKUP, OFFLOAD, PACK, PRUNE, VERIFY, BACKUP_TRY = "backup", "offload", "pack", "prune", "verify", "backup-try"
@@ -57,9 +57,10 @@ def select_collectable(names: Mapping[int, str], chosen: Collection[str]) -> set
     """Return the databases in which a scheduled pack may collect garbage, given all their `names` by number.
 
     Imported references between databases leave no keep-garbage mark. Unless the cluster has only its default
-    database, the operator must therefore have `chosen` a database by name, or all of them with "*".
+    database and those of checks, the operator must therefore have `chosen` a database by name, or all with "*".
     """
-    allows_all = "*" in chosen or list(names) == [0]
+    counted = [number for number, name in names.items() if not number or name not in CHECK_DATABASES]
+    allows_all = "*" in chosen or counted == [0]
     return {
         name
         for number, name in names.items()

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import re
 from contextlib import suppress
 from pathlib import Path
@@ -13,15 +14,22 @@ from raftstorage.proto.stores.interface import Store, StoreError
 
 #: Also matches mistakes such as S3://bucket and user@host:/path, which must not become local directories.
 _URL = re.compile(r"[^/]{2,}:/|(s3|gs|az):")
+#: The notations of rsync, restic and rclone, such as user@host:path and b2:bucket. A time, as in 10:41, is none.
+_REMOTE = re.compile(r"[^/]+[^/\d]:|[^/]{2,}:(?!\d)")
 #: Finds a password, or a query such as a shared access signature, in a URL.
 _CREDENTIALS = re.compile(r"://[^/]*:.*@|\?.*=")
 
 
 def parse_location(location: str) -> Path | str:
-    """Return the path of a directory, or the URL of a bucket."""
+    """Return the path of a directory, or the URL of a bucket. Opening the bucket refuses a mistaken URL."""
     if location.startswith("file:/"):
         location = unquote(location.removeprefix("file:").removeprefix("//").removeprefix("localhost"))
-    return location if _URL.match(location) else Path(location)
+    if _URL.match(location):
+        return location
+    path = Path(location)
+    if _REMOTE.match(location) and not os.access(location, os.F_OK):
+        return location
+    return path.absolute() if _REMOTE.match(str(path)) else path  # a Path drops a leading "./"
 
 
 def absolute_location(location: str) -> str:

@@ -176,7 +176,7 @@ def raftstorage_steps(python: str, source: Path, work: Path) -> Iterator[Step]:
             where,
         ]
         yield step("import", command, open_storage=partial(ClientStorage, where, storage="other"))
-        yield step("pack", [*tool, "pack", where])
+        yield step("pack", [*tool, "pack", "--days=0", where])
         yield step("export", [*tool, "export", work / "Data.fs", "--blob-dir", work / "blobs", "--cluster", where])
         yield step("backup", [*tool, "backup", work / "backup", "--cluster", where])
     yield Step("restore", [*tool, "restore", work / "backup", "--dir", work / "restored"])

@@ -67,6 +67,11 @@ class ForkedCluster(LocalCluster):
                     return
                 time.sleep(0.04)
 
+    def command(self, i: int) -> list[str]:
+        """Let a test start the initial members one at a time, or give one of them an empty directory."""
+        arguments = super().command(i)
+        return [*arguments, "--no-rejoin"] if "--member" in arguments else arguments
+
     def launch(self, i: int) -> ProcessHandle:
         if self.prefix(i) or self.environment(i):
             return super().launch(i)

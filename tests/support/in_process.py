@@ -33,7 +33,9 @@ class Nodes:
         self._use = LoopRef()
         self.members = dict(enumerate((f"127.0.0.1:{port}" for port in free_ports(count)), 1))
         self.options = {
-            number: NodeOptions(number, directory / f"node-{number}", self.members, tick_ms=20, **options)
+            number: NodeOptions(
+                number, directory / f"node-{number}", self.members, tick_ms=20, may_rejoin=False, **options
+            )
             for number in self.members
         }
         self.nodes: dict[int, Node] = {}

@@ -17,8 +17,7 @@ from raftstorage.client.routing.handshake import FormerMember
 from raftstorage.client.routing.retry import Random
 from raftstorage.client.routing.sites import Site
 from raftstorage.proto import storage_pb2 as pb
-from raftstorage.proto.addresses import FallbackName, parse_address
-from raftstorage.proto.databases import MAX_NAME_CHARS
+from raftstorage.proto.addresses import parse_address
 from raftstorage.proto.tids import Z64
 
 #: Limit on the number of connections, which is needed because connections to removed members are never dropped.
@@ -95,8 +94,7 @@ class SiteWatcher:
         hello = pb.Hello()
         hello.CopyFrom(self._hello)
         hello.cluster_id, hello.history, hello.after_tid, hello.looks_out = "", "", b"", True
-        hello.database = self.other.database[: MAX_NAME_CHARS + 1]
-        hello.allows_fallback = isinstance(self.other.database, FallbackName)
+        hello.database = self.other.database
         return hello
 
     def on_connected(self, connection: Connection, welcome: pb.Welcome) -> None:

@@ -17,7 +17,7 @@ NAME = "raftstorage-checks"
 def choose_database(addresses: str, fallback: str) -> str:
     """Return NAME, after creating that database if necessary, or `fallback` if it must not be created.
 
-    A cluster's first named database changes how packs and ZEO's `storage` key work, and `databases` may list only
+    PROTOCOL-1: a cluster's first named database changes how ZEO's `storage` key works. `databases` may list only
     a second name of the default database. A secondary site gets its databases from the primary site.
     """
     catalog = Catalog(addresses, timeout=60)

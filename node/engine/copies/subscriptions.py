@@ -17,6 +17,7 @@ from raftstorage.node.engine.types import Z64, ApplyResult
 from raftstorage.proto import (
     BACKUP_STATUS_LEVEL,
     CONFIRMED_TIME_LEVEL,
+    OTHER_DATABASES_LEVEL,
     PACK_MERGE_LEVEL,
     SUBSCRIBER_INTERVAL_LEVEL,
 )
@@ -92,6 +93,8 @@ class Subscriptions:
                 subscription.missing, subscription.refusal = False, pb.Delay.NONE
                 if self._state.supports_level(SUBSCRIBER_INTERVAL_LEVEL):
                     subscription.interval = request.interval
+                if self._state.supports_level(OTHER_DATABASES_LEVEL):
+                    subscription.is_unchosen = request.is_unchosen
             case "missing" if self._state.supports_level(BACKUP_STATUS_LEVEL):
                 if existing is None:
                     return ApplyResult(index, rejection=f"there is no subscription named {request.name!r}")

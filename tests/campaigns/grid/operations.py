@@ -397,7 +397,7 @@ class Pack(Command):
     fill = staticmethod(sites.add_objects)
 
     def list_command(self, stage: Stage) -> list[object]:
-        return ["pack"]
+        return ["pack", "--days=0", "--collect"]
 
     def check(self, stage: Stage) -> Effect:
         packed = read_reference(stage.fixtures.build_packed_source(self.site))

@@ -21,7 +21,7 @@ cluster = "objects-raftstorage-write:7441"
 for words in (
     ["shell", cluster, "-c", "root['a'] = 1; transaction.commit()"],
     ["export", "/dev/shm/Data.fs", "--cluster", cluster],
-    ["pack", "--cluster", cluster],
+    ["pack", "--days=0", "--cluster", cluster],
     ["database", "create", "taken", "--cluster", cluster],
 ):
     done = subprocess.run(["raftstorage", *words], capture_output=True, text=True)

@@ -164,7 +164,7 @@ def main(python):
         add_folder("spam")
         assert read_site() != expected
         run("backup", backup, "--cluster", nodes, "--all")
-        run("pack", f"{nodes}/site")
+        run("pack", "--days=0", f"{nodes}/site")
         saved = run("log", f"{nodes}/site", "-n", "1")["tid"]
 
         users = [threads.submit(repeat_until, stop, work) for work in (visit, edit)]

@@ -279,7 +279,7 @@ def during_in_place_restore(rig):
     while True:
         tid = rig.run_client("overwrite").strip()
         if rig.random.random() < 0.5:  # the restore must then upload the blobs
-            rig.run_command("pack", *rig.cluster_options)
+            rig.run_command("pack", "--days=0", *rig.cluster_options)
         if rig.number % 4 == 3:
             rig.run_command(*command)
             rig.cut()

@@ -223,12 +223,12 @@ def pack(rig):
         rig.write("blobs", 10)
         rig.start_writer("small", pause=0.01)
         requests = _count_pack_requests(rig)
-        command = rig.spawn_command("pack", *rig.cluster_options)
+        command = rig.spawn_command("pack", "--days=0", *rig.cluster_options)
         rig.wait("a pack", lambda: _count_pack_requests(rig) > requests or command.poll() is not None)  # noqa: B023
         rig.delay(0.2)
         rig.cut(command)
         rig.recover()
-        rig.run_command("pack", *rig.cluster_options)
+        rig.run_command("pack", "--days=0", *rig.cluster_options)
         rig.check()
         yield
 

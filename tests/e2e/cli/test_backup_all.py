@@ -61,12 +61,12 @@ def test_a_single_backup_is_continued_with_all_and_restored_into_a_directory(
 ) -> None:
     location = tmp_path / "backup"
     transfer(addresses, "second", "1", "shop")
-    run("backup", location, "--cluster", addresses)
+    run("backup", location, "--cluster", f"{addresses}/1")
     run("database", "rename", "1", "main", "--cluster", addresses)
     tid = transfer(addresses, "third", "main", "blog")
     transfer(addresses, "fourth", "shop", "blog")
     assert run_json("backup", location, "--cluster", addresses, "--all")["databases"]["main"]["transactions"] == 1
-    assert "Add --all" in run("backup", location, "--cluster", addresses, "--keep", "0d")
+    assert "Add --all" in run("backup", location, "--cluster", f"{addresses}/1", "--keep", "0d")
     assert "consistent up to" in run("backup", "verify", location)
     run("backup", "try", location, "--cluster", addresses, "--all")
     assert all(each.copies[0].tried for each in Catalog(addresses).list().databases)
@@ -86,7 +86,8 @@ def test_a_single_backup_is_continued_with_all_and_restored_into_a_directory(
         node.wait()
     run("restore", location, "--storage", "blog", "--dir", tmp_path / "blog")
     assert read_entries(f"embedded:{tmp_path / 'blog'}") == ("first", "third", "fourth")
-    assert "only the default database" in run("restore", location, "--dir", tmp_path / "default")
+    assert "--storage" in run("restore", location, "--dir", tmp_path / "default", status=1)
+    run("restore", location, "--storage", "1", "--dir", tmp_path / "default")
     assert "It has: main, blog, shop" in run(
         "restore", location, "--storage", "x", "--dir", tmp_path / "x", status=2
     )

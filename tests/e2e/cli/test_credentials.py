@@ -43,7 +43,7 @@ def test_credentials_in_a_uri_reach_only_their_database(
             done = run_command("log", f"raftstorage://{nodes}/{name}?{options}", timeout=60)
             assert done.returncode == (0 if name == own else 1), done.stderr
     tenant = "--cluster", nodes, "--tls", str(certs / "shop")
-    assert list(run_json("pack", "--all", *tenant)["databases"]) == ["shop"]
+    assert list(run_json("pack", "--days=0", "--all", *tenant)["databases"]) == ["shop"]
     refused = run_command("database", "drop", "shop", "--yes", *tenant, timeout=60)
     assert (refused.returncode, "requires the role operator" in refused.stderr) == (1, True)
     in_place = "restore", str(tmp_path / "backup"), "--in-place", "--cluster", f"{nodes}/shop", *tenant[2:]

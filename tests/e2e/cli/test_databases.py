@@ -59,7 +59,6 @@ def hosting(
         nodes = cluster.addresses
         commit(nodes, "in default")
         legacy = f"raftstorage://{nodes}?storage=main"
-        assert "in default" in run("log", legacy), "the name is ignored until a database is created"
         assert run_json("database", "create", "shop", "blog", "--cluster", nodes)["created"] == ["shop", "blog"]
         assert "main" in run("log", legacy, status=1)
         for name in ("shop", "blog"):
@@ -114,9 +113,11 @@ def test_each_form_selects_the_database(addresses: str, form: str) -> None:
     assert {each["database"] for each in run_json("status", location)["nodes"]} == {"shop"}
 
 
-@pytest.mark.parametrize("command", ["status", "top", "clients", "verify", "log", "pack", "shell", "browse"])
+@pytest.mark.parametrize(
+    "command", ["status", "top", "clients", "verify", "log", "pack --days=0", "shell", "browse"]
+)
 def test_an_unknown_name_is_refused(addresses: str, command: str) -> None:
-    assert "typo" in run(command, f"{addresses}/typo", status=1)
+    assert "typo" in run(*command.split(), f"{addresses}/typo", status=1)
 
 
 def test_history_commands_change_only_their_database(addresses: str, tmp_path: Path) -> None:
@@ -134,12 +135,12 @@ def test_history_commands_change_only_their_database(addresses: str, tmp_path: P
 
 
 def test_pack_and_verify_cover_all_databases(addresses: str) -> None:
-    for args in (("verify",), ("pack", "--dry-run"), ("pack",)):
+    for args in (("verify",), ("pack", "--days=0", "--dry-run"), ("pack", "--days=0")):
         results = run_json(*args, addresses, "--all")["databases"]
         assert results.keys() == list_databases(addresses).keys()
         assert len({results[name]["tid"] for name in ("1", "shop", "blog")}) == 3
     assert "database shop:\n  node 1" in run("verify", addresses, "--all")
-    assert "remove one of them" in run("pack", f"{addresses}/shop", "--all", status=2)
+    assert "remove one of them" in run("pack", "--days=0", f"{addresses}/shop", "--all", status=2)
 
 
 def test_the_monitoring_commands_list_the_databases(addresses: str) -> None:

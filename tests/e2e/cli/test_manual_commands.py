@@ -158,7 +158,7 @@ def test_restore_to_a_point_in_time(
     assert state() == ({"a": 1}, 1, b"one")
     sh(f"raftstorage backup backup --cluster {address}", tmp_path)
     change(b"three", reports=reports(), other=3)
-    sh(f"raftstorage pack --cluster {address}", tmp_path)
+    sh(f"raftstorage pack --days 0 --cluster {address}", tmp_path)
     sh(localize(out_of_backup, good), tmp_path)
     assert state() == ({"a": 1}, 3, b"three")
     (tmp_path / "read_backup.py").write_text(localize(read_backup, good))

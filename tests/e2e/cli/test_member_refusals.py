@@ -60,7 +60,7 @@ def refusal(address: str, **change: Any) -> tuple[grpc.StatusCode, str]:
 
 def claim(cluster: LocalCluster, node_id: int, directory: Path, **changes: str) -> ServeProcess:
     """Start a node with a separate directory that claims to be a bootstrap member of `cluster`."""
-    args = ["--id", str(node_id), "--cluster-id", changes.get("cluster_id", cluster.cluster_id)]
+    args = ["--no-rejoin", "--id", str(node_id), "--cluster-id", changes.get("cluster_id", cluster.cluster_id)]
     for i in range(3):
         args += ["--member", f"{cluster.node_id(i)}={cluster.address(i)}"]
     return ServeProcess(directory, *args, "--listen", changes.get("listen", free_address()), founds=True)

@@ -55,9 +55,10 @@ def test_databases_that_belong_together_are_restored_and_undone_together(address
     revert = "revert", "0x0", "--at", good, "--cluster", site
     for command in (restore, revert, ("undo", bad, "--cluster", site)):
         assert "--with catalog" in run(*command, "--dry-run")
-    declined = CliRunner().invoke(app, [*map(str, restore)], input="no\n")
+    assert "--without catalog" in run(*restore, status=1)
+    declined = CliRunner().invoke(app, [*map(str, restore), "--with", "catalog"], input="no\n")
     assert (declined.exit_code, "1  persistent.mapping.PersistentMapping" in declined.stdout) == (1, True)
-    assert "use --yes" in run(*restore, status=2)
+    assert "use --yes" in run(*restore, "--with", "catalog", status=2)
     assert read_entries(site) == ("good", "bad")
 
     done = run_json(*restore, "--with", "catalog", "--yes")
@@ -72,7 +73,7 @@ def test_databases_that_belong_together_are_restored_and_undone_together(address
         ledgers.transfer("later", "site")
     assert "nothing was undone" in run("undo", undone["tid"], "--cluster", site, "--with", "catalog", status=1)
     assert read_entries(catalog) == ("good", "bad")
-    assert "also in the database site" in run("undo", undone["tid"], "--cluster", catalog)
+    assert "also in the database site" in run("undo", undone["tid"], "--cluster", catalog, status=1)
 
 
 def test_equal_parts_of_a_joint_commit_do_not_make_a_foreign_backup_fit(addresses, backup):

@@ -90,7 +90,7 @@ def test_data_fs_with_blobs_round_trips(
     assert databases.of_file(out, out_blobs) == databases.of_file(path, blobs)
 
     # After a pack, both files still verify against the cluster, and a new export equals the packed cluster.
-    assert raftstorage("pack", "--cluster", cluster.addresses).returncode == 0
+    assert raftstorage("pack", "--days=0", "--cluster", cluster.addresses).returncode == 0
     assert (
         done("import", path, "--blob-dir", blobs, "--cluster", cluster.addresses, "--verify")["copied"]["blobs"]
         == 0

@@ -71,6 +71,8 @@ class Machines(ExitStack):
         """Start `directory` with the options of node `i`, on another port. The process gets an `address`."""
         address, metrics = (f"127.0.0.1:{port}" for port in free_ports(2))
         arguments = [*self.cluster.command(i)[3:], *options, *["--advertise", address] * has_own_address]
+        if "--rejoin" in options:
+            arguments = [each for each in arguments if each != "--no-rejoin"]
         for option, value in {"--dir": directory, "--listen": address, "--metrics": metrics}.items():
             arguments[arguments.index(option) + 1] = str(value)
         process = ForkedProcess("raftstorage.node", arguments, directory.with_suffix(".copy.log"))

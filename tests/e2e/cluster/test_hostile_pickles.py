@@ -168,7 +168,7 @@ def follow_everything(cluster: LocalCluster, raw: Callable[..., Any], last: byte
         root = pb.Transaction(records=[record]).SerializeToString()
         serial = leader.ask(commit=pb.Commit(transaction_id=b"refers to " + p64(first)[2:], transaction=root)).tid
 
-        packed = raftstorage("pack", "--collect", "--json", "--cluster", cluster.addresses)
+        packed = raftstorage("pack", "--days=0", "--collect", "--json", "--cluster", cluster.addresses)
         report = json.loads(packed.stdout)
         assert (packed.returncode, report["removed_objects"], report["tid"]) == (code, removed, serial.hex())
         assert ("the references of object" in report["problem"]) == bool(code)

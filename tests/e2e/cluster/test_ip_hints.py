@@ -32,7 +32,7 @@ def test_commits_continue_when_only_nodes_with_outdated_names_remain(
 
         def start(node: int) -> ForkedProcess:
             options = [f"--id={node}", f"--dir={disk_directory / str(node)}", f"--advertise-ip={ips[node]}"]
-            options += [f"--listen={ips[node]}:{ports[node]}"]
+            options += [f"--listen={ips[node]}:{ports[node]}", "--no-rejoin"]
             options += [f"--member={each}=localhost:{port}" for each, port in ports.items()]
             process = ForkedProcess("raftstorage.node", options, disk_directory / f"{node}.log")
             stack.callback(process.communicate)

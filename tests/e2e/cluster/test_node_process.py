@@ -153,18 +153,18 @@ def test_a_restored_directory_starts_only_if_the_other_nodes_will_join_it(node: 
     with closing(OneNode(tmp_path / "other")) as other:
         (tmp_path / "other").mkdir()
         second, empty = f"--member=2={other.address}", str(tmp_path / "empty")
-        status, line = node.run(second)
-        assert (status, "Give all nodes --rejoin" in line) == (5, True)
+        status, line = node.run(second, "--no-rejoin")
+        assert (status, "Remove --no-rejoin" in line) == (5, True)
         running = other.start()
-        status, line = node.run(second, "--rejoin")
+        status, line = node.run(second)
         assert (status, f"{other.address} belongs to cluster" in line) == (5, True)
         other.stop(running)
         # The stopped node may return with its data, or have another restored copy.
-        founder = node.popen(second, "--rejoin")
+        founder = node.popen(second)
         errors = node.directory.with_name(f"errors-{len(node.processes) - 1}")
         waiting = f"{other.address} is unreachable"
         wait_for(lambda: waiting in errors.read_text(), "the founder to wait")
-        other.popen(f"--member=1={node.address}", "--rejoin", id="2", member=f"2={other.address}", dir=empty)
+        other.popen(f"--member=1={node.address}", id="2", member=f"2={other.address}", dir=empty)
         assert json.loads(founder.stdout.readline())["event"] == "ready"
         with open_database(other.address) as db:
             assert db.run(lambda connection: connection.root()["answer"]) == 42

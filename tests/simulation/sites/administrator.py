@@ -66,7 +66,7 @@ class Administrator:
 
         def command() -> None:
             before = len(self._past.sites[target.name].promotions)
-            inspect.unwrap(promote)(target.addresses, force, site=site, wait_timeout=timeout)
+            inspect.unwrap(promote)(target.addresses, force, site=site, wait_timeout=timeout, without_backup=True)
             self._check(self._programs.current, before)
 
         self.promoters.append(self._programs.start(name, target, command))

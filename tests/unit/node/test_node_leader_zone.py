@@ -38,6 +38,7 @@ class Cluster(dict[int, Node]):
             self._directory / str(number),
             self._members,
             tick_ms=20,
+            may_rejoin=False,
             election_ticks=ELECTION_TICKS,
             zone="near" if number == 3 else "far",
             leader_zone="near",

@@ -11,10 +11,10 @@ import raftstorage.client
 import ZODB
 from raftstorage.client import AccessDenied, ClientStorage, NoSuchDatabase
 from raftstorage.client.cluster.catalog import CatalogRefused
+from raftstorage.client.cluster.streams import replicas
 from raftstorage.ops.cli import app
 from raftstorage.proto import admin_pb2
 from raftstorage.proto import storage_pb2 as pb
-from raftstorage.proto.addresses import FallbackName
 from typer.testing import CliRunner
 
 from tests.support.in_process import SECONDS, Nodes, start_nodes
@@ -29,9 +29,21 @@ def hosting(nodes: Nodes) -> Iterator[Hosting]:
         yield hosting
 
 
+@pytest.fixture
+def old_clients(monkeypatch: pytest.MonkeyPatch) -> None:
+    """PROTOCOL-1: a mock that makes all clients let their name fall back, as ZConfig's `storage NAME` did."""
+    hello = replicas.Replicas.hello
+
+    def allow_fallback(self: replicas.Replicas) -> pb.Hello:
+        message = hello(self)
+        message.allows_fallback = True
+        return message
+
+    monkeypatch.setattr(replicas.Replicas, "hello", allow_fallback)
+
+
 def configured(hosting: Hosting, name: str, **options: bool) -> ZODB.DB:
-    """Open a database as ZConfig's `storage NAME` does."""
-    return hosting.database(storage=FallbackName(name), **options)
+    return hosting.database(storage=name, **options)
 
 
 def run(*argv: str, status: int = 0) -> str:
@@ -41,15 +53,24 @@ def run(*argv: str, status: int = 0) -> str:
     return done.output
 
 
-def test_an_ignored_name_keeps_working_and_can_become_real(
-    hosting: Hosting, caplog: pytest.LogCaptureFixture
-) -> None:
+def test_a_name_never_opens_the_default_database_until_that_has_the_name(hosting: Hosting) -> None:
+    write(hosting.database(), kept=True)
+    uri = f"raftstorage://{hosting.addresses}?storage=shop"
+    with pytest.raises(NoSuchDatabase, match="database rename 1"):
+        raftstorage.client.open(uri)
+    assert "database rename 1" in run("log", uri, status=1)
+    hosting.catalog.rename("1", "shop")
+    with raftstorage.client.open(uri) as db:
+        assert db.run(lambda connection: connection.root()["kept"])
+    with pytest.raises(NoSuchDatabase):
+        configured(hosting, "blog", read_only=True)
+
+
+@pytest.mark.usefixtures("old_clients")
+def test_an_ignored_name_keeps_working_and_can_become_real(hosting: Hosting) -> None:
     main = configured(hosting, "main")
     write(main, kept=True)
-    assert sum("the storage name 'main' opens its default database" in text for text in caplog.messages) == 1
     assert read(hosting.database()) == read(configured(hosting, "1")) == {"kept": True}
-    with pytest.raises(NoSuchDatabase):  # the new spellings never fall back
-        hosting.storage("main")
     assert hosting.admin().Status(admin_pb2.StatusRequest(), timeout=SECONDS).fallback_names == ["main"]
 
     with pytest.raises(CatalogRefused, match="raftstorage database rename 1 main"):
@@ -61,6 +82,7 @@ def test_an_ignored_name_keeps_working_and_can_become_real(
     assert not hosting.admin().Status(admin_pb2.StatusRequest(), timeout=SECONDS).fallback_names
 
 
+@pytest.mark.usefixtures("old_clients")
 def test_the_default_database_does_not_lose_its_second_name_unnoticed(hosting: Hosting) -> None:
     assert not hosting.catalog.rename("1", "main").warnings
     with closing(configured(hosting, "site")), pytest.raises(CatalogRefused, match="Change those clients"):
@@ -74,6 +96,7 @@ def test_the_default_database_does_not_lose_its_second_name_unnoticed(hosting: H
     assert disconnected == "1 client of 'main' will be disconnected"
 
 
+@pytest.mark.usefixtures("old_clients")
 def test_two_writers_cannot_share_the_default_database_under_different_names(hosting: Hosting) -> None:
     write(configured(hosting, "shop"), owner="shop")
     with pytest.raises(AccessDenied, match=r"the same database as the storage 'shop'.*database rename 1"):
@@ -81,6 +104,7 @@ def test_two_writers_cannot_share_the_default_database_under_different_names(hos
     assert read(configured(hosting, "shop")) == read(configured(hosting, "blog", read_only=True))
 
 
+@pytest.mark.usefixtures("old_clients")
 def test_a_client_does_not_stay_on_the_default_database_when_its_name_is_created(hosting: Hosting) -> None:
     early = configured(hosting, "shop")
     (warning,) = hosting.catalog.create(["shop"]).warnings
@@ -90,14 +114,15 @@ def test_a_client_does_not_stay_on_the_default_database_when_its_name_is_created
     assert again.failure.reason == pb.WRONG_CLUSTER
 
 
+@pytest.mark.usefixtures("old_clients")
 def test_no_name_falls_back_after_the_first_creation(hosting: Hosting) -> None:
     hosting.catalog.create(["shop"])
     hosting.catalog.drop("shop")
-    for name in ("shop", "main", "x" * 100_000):
+    for name in ("shop", "main", "x" * 63):
         with pytest.raises(NoSuchDatabase) as caught:
             configured(hosting, name, read_only=True)
         assert len(str(caught.value)) < 400
-    assert "'shop'" in run("pack", f"raftstorage://{hosting.addresses}?storage=shop", status=1)
+    assert "'shop'" in run("log", f"raftstorage://{hosting.addresses}?storage=shop", status=1)
 
 
 def test_a_client_that_sends_no_name_is_refused_only_by_an_empty_default_database(hosting: Hosting) -> None:
@@ -117,11 +142,8 @@ def test_an_embedded_directory_opens_only_its_default_database(tmp_path: Path) -
         ClientStorage(f"embedded:{directory}", storage="shop")
     with closing(ZODB.DB(ClientStorage(f"embedded:{directory}"))) as db:
         assert read(db) == {"default": True}
-        with pytest.raises(NoSuchDatabase, match="raftstorage serve"):
-            raftstorage.client.open(f"raftstorage+embedded://{directory}?storage=shop")
-    with raftstorage.client.open(f"raftstorage+embedded://{tmp_path}/plain?storage=main") as plain:
-        assert plain.storage.cluster.limits.database == "1"
-    assert "raftstorage serve" in run("pack", f"raftstorage+embedded://{directory}?storage=shop", status=1)
-    source = f"raftstorage+embedded://{tmp_path}/plain?storage=main"
-    run("export", str(tmp_path / "Data.fs"), "--cluster", source)
-    run("import", str(tmp_path / "Data.fs"), "--cluster", f"raftstorage+embedded://{tmp_path}/new?storage=main")
+    uri = f"raftstorage+embedded://{tmp_path}/new?storage=main"
+    with pytest.raises(ValueError, match="remove the `storage` key"):
+        raftstorage.client.open(uri)
+    run("log", uri, status=2)
+    assert not (tmp_path / "new").exists()

@@ -349,7 +349,7 @@ def test_commands_are_accepted_or_refused_immediately(
 ) -> None:
     monkeypatch.setenv(TLS_VARIABLE, "")  # set by the option
     more = ["--cluster", secured.nodes.addresses, "--timeout", str(SECONDS)]
-    done = CliRunner().invoke(app, ["pack", *more, "--tls", str(secured.issue("writer", "writer"))])
+    done = CliRunner().invoke(app, ["pack", "--days=0", *more, "--tls", str(secured.issue("writer", "writer"))])
     assert done.exit_code == 0, done.output
     monkeypatch.setenv(TLS_VARIABLE, "")
     for argv in (["member", "list"], ["transfer-leader"]):

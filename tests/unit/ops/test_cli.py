@@ -117,7 +117,7 @@ def test_help_hides_old_spellings_python_types_and_flags_for_programs() -> None:
         found = re.findall(rf"{OLD_FLAG}|<(?:list|str|int|float|path|file|bool)|default:\s+\d{{7}}", text)
         assert set(found) == ({"--to"} if name in OTHER_TO_COMMANDS else set()), name
         hidden |= {f"{name} {each.opts[0]}" for each in command.params if each.hidden and name != "serve"}
-    assert hidden == {"pack --scheduled", "pack --collect-in", "follow --beside", "bench --markdown"}
+    assert hidden == {"pack --scheduled", "follow --beside", "bench --markdown"}
     reference = (Path(__file__).parents[3] / "docs/reference/cli.md").read_text("utf-8")
     for each in hidden:
         assert f"`{each.split()[1]}" in reference

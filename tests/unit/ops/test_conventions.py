@@ -64,9 +64,14 @@ def test_the_database_comes_from_the_variable_unless_it_is_given(tmp_path: Path)
 def test_an_unknown_uri_parameter_does_not_select_the_default_database(tmp_path: Path) -> None:
     uri = f"raftstorage+embedded://{tmp_path}/data"
     run = CliRunner().invoke
-    refused = run(app, ["pack", f"{uri}?database=shop"])
+    refused = run(app, ["pack", "--days=0", f"{uri}?database=shop"])
     assert (refused.exit_code, "unknown URI parameter 'database'" in refused.stderr) == (2, True)
-    assert run(app, ["pack", f"{uri}?database_name=main&connection_pool_size=3&client_label=web"]).exit_code == 0
+    assert (
+        run(
+            app, ["pack", "--days=0", f"{uri}?database_name=main&connection_pool_size=3&client_label=web"]
+        ).exit_code
+        == 0
+    )
 
 
 @pytest.mark.parametrize(
@@ -79,7 +84,7 @@ def test_pack_refuses_a_uri_that_forbids_it(option: str, advice: str, tmp_path: 
     for number in range(2):
         assert run(app, ["shell", uri, "-c", f"root['n'] = {number}; transaction.commit()"]).exit_code == 0
     history = run(app, ["log", f"{uri}?{option}"]).stdout
-    refused = run(app, ["pack", f"{uri}?{option}"])
+    refused = run(app, ["pack", "--days=0", f"{uri}?{option}"])
     assert (refused.exit_code, advice in refused.stderr) == (2, True)
     assert run(app, ["log", uri]).stdout == history != ""
 

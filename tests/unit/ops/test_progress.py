@@ -27,7 +27,7 @@ LONG_COMMANDS = {
     "restore ./backup --dir restored": "restoring",
     "export Data.fs --cluster embedded:data": "copying",
     "import Data.fs --cluster embedded:imported": "copying",
-    "pack embedded:data --dry-run": "reading",
+    "pack embedded:data --days 0 --dry-run": "reading",
     "verify embedded:data": "node 1",
 }
 
@@ -49,7 +49,7 @@ def test_a_terminal_shows_a_bar_with_a_total(monkeypatch: pytest.MonkeyPatch) ->
 
 
 def test_a_pipe_receives_only_the_result() -> None:
-    for command in (*LONG_COMMANDS, "pack embedded:data", "keep-garbage embedded:data"):
+    for command in (*LONG_COMMANDS, "pack embedded:data --days 0", "keep-garbage embedded:data"):
         done = CliRunner().invoke(app, [*command.split(), "--json"])
         notice = r"the restore needs about [^\n]* free\n" if command.startswith("restore") else ""
         assert done.exit_code == 0 and re.fullmatch(notice, done.stderr), (command, done.stderr)

@@ -38,7 +38,7 @@ def both(make: Callable[..., Any], directory: Path) -> tuple[Any, Any]:
 
 
 def by_command(db_address: str, *options: str) -> str:
-    result = CliRunner().invoke(app, ["pack", "--cluster", db_address, *options])
+    result = CliRunner().invoke(app, ["pack", "--days=0", "--cluster", db_address, *options])
     assert result.exit_code == 0, result.output
     return result.output
 

@@ -32,7 +32,10 @@ def test_a_copy_of_a_running_node_exits_and_changes_nothing(tmp_path: Path, numb
         raise RuntimeError("the node ended")
 
     def new(node: int, directory: str, address: str) -> Node:
-        return Node(NodeOptions(node, tmp_path / directory, members, advertise=address, tick_ms=20), fatal=fatal)
+        return Node(
+            NodeOptions(node, tmp_path / directory, members, advertise=address, tick_ms=20, may_rejoin=False),
+            fatal=fatal,
+        )
 
     async def work() -> None:
         nodes = {node: new(node, str(node), address) for node, address in members.items()}

@@ -215,7 +215,7 @@ def test_the_default_cluster_id_depends_on_all_members_and_not_on_their_order() 
         ({"log_keep_bytes": -1}, "--log-keep-mib"),
         ({"log_keep_seconds": 0}, "--log-keep-seconds"),
         ({"cache_bytes": 1}, "--cache-mib"),
-        ({"ask": ("a:1",)}, "--ask requires"),
+        ({"members": {1: "a:1"}, "ask": ("a:1",)}, "--ask requires"),
         ({"ask": ("a:0",), "rejoin": True}, "cannot be dialled"),
         ({"snapshot_bytes_per_second": 1}, "--snapshot-mib-per-second"),
         ({"listen": "7441"}, "host:port"),

@@ -33,7 +33,7 @@ def test_commands_are_served_by_the_owning_process(disk_directory: Path, monkeyp
         run("shell", address, "--command", "root['n'] = 2; transaction.commit()")
         run("revert", "0x0", "--at", tid.hex(), "--cluster", address)
         run("export", f"{disk_directory}/Data.fs", "--cluster", address)
-        run("pack", "--cluster", address)
+        run("pack", "--days=0", "--cluster", address)
         (copy,) = list_subscriptions(db.storage.cluster)
         assert "all is well" in run("status", "--cluster", address)
         assert f"node 1 at {address}: " in run("verify", "--references", "--cluster", address)

@@ -26,6 +26,8 @@ OPTIONS = {
     "learner": {"node_id": 0, "listen": "a:0", "join": ("b:1",), "learner": True},
     "standby": {"node_id": 0, "listen": "a:1", "standby": True},
     "member": {"node_id": 1, "members": MEMBERS},
+    "no-rejoin": {"node_id": 1, "members": MEMBERS, "rejoin": True, "may_rejoin": False},
+    "rejoin 2": {"node_id": 2, "members": MEMBERS, "rejoin": True},
     "member 2": {"node_id": 2, "members": MEMBERS},
     "rejoin": {"node_id": 1, "members": MEMBERS, "rejoin": True},
 }
@@ -65,17 +67,23 @@ def resolve(directory, name):
     [
         ("empty", "none", True, "is empty"),
         ("empty", "alone", True, {1: "a:1"}),
-        ("empty", "member", False, MEMBERS),
+        ("empty", "member", True, MEMBERS),
+        ("empty", "member", False, JOINED),
+        ("empty", "no-rejoin", False, MEMBERS),
         ("empty", "rejoin", True, MEMBERS),
         ("empty", "rejoin", False, JOINED),
         ("joining", "none", True, "never admitted"),
         ("joining", "alone", True, "never admitted"),
-        ("joining", "member", True, "already started to join"),
+        ("joining", "member", True, JOINED),
+        ("joining", "no-rejoin", True, "already started to join"),
         ("joining", "rejoin", True, JOINED),
         ("joining", "join", True, JOINED),
         ("member", "none", False, MEMBERS),
         ("member", "alone", False, MEMBERS),
-        ("member", "member", False, MEMBERS),
+        ("member", "member", True, MEMBERS),
+        ("member", "no-rejoin", False, MEMBERS),
+        ("member", "rejoin 2", True, "belongs to node 1"),
+        ("member", "rejoin 2", False, "belongs to node 1"),
         ("member", "member 2", True, "belongs to node 1"),
         ("member", "rejoin", True, MEMBERS),
         ("member", "rejoin", False, JOINED),
@@ -117,6 +125,12 @@ def test_a_node_joins_with_the_requested_role_and_its_real_port(directory, netwo
     call = network.join.call_args
     assert (call.args, call.kwargs["vote"]) == ((directory, (asked,), own), vote)
     network.service.report_joined.assert_called_once_with(JOINED.node_id)
+
+
+def test_a_replaced_node_starts_under_its_new_id(directory, network, monkeypatch):
+    monkeypatch.setattr(bootstrap, "find_leaders", AsyncMock(return_value=[]))
+    directory.claim(JOINED)
+    assert resolve(directory, "member").node_id == JOINED.node_id
 
 
 @pytest.mark.parametrize("cluster_id", ["", OURS, OTHER])
@@ -161,8 +175,8 @@ def test_a_restored_database_founds_a_cluster_only_when_all_other_nodes_are_empt
     check(NodeOptions(1, tmp_path, {1: "a:1"}), {})
     with pytest.raises(DirectoryError, match=f"c:1 belongs to cluster {OTHER}"):
         check(options, {"b:1": empty}, {"b:1": empty, "c:1": pb.IdentifyReply(cluster_id=OTHER)})
-    with pytest.raises(DirectoryError, match="Give all nodes --rejoin"):
-        check(replace(options, rejoin=False))
+    with pytest.raises(DirectoryError, match="Remove --no-rejoin"):
+        check(replace(options, may_rejoin=False))
 
 
 @pytest.mark.parametrize(

@@ -29,7 +29,10 @@ class Fuzzed:
         self.problems = Problems()
         members = {number: f"127.0.0.1:{port}" for number, port in enumerate(free_ports(3), 1)}
         self.nodes = [
-            Node(NodeOptions(number, directory / str(number), members, tick_ms=20), fatal=self.problems.fatal)
+            Node(
+                NodeOptions(number, directory / str(number), members, tick_ms=20, may_rejoin=False),
+                fatal=self.problems.fatal,
+            )
             for number in (2, 3)
         ]
         self.witnesses = [Witness() for _ in self.nodes]

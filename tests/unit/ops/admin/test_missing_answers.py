@@ -11,11 +11,9 @@ import threading
 from contextlib import closing
 
 import pytest
-import ZODB
-from raftstorage.client import ClientStorage
 from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.node.rpc.server import Server
-from raftstorage.ops.admin import databases, leader, members, polling
+from raftstorage.ops.admin import leader, members, polling
 from raftstorage.ops.cli import app
 from raftstorage.ops.commands import browse
 from raftstorage.proto.transport import dialing
@@ -33,7 +31,6 @@ SHORT_SECONDS, SLOW_SECONDS = 0.05, 0.6
 def delay(monkeypatch):
     """A function that delays the calls of a method. It returns an event that such a call sets."""
     monkeypatch.setattr(polling, "STATUS_TIMEOUT_SECONDS", SHORT_SECONDS)
-    monkeypatch.setattr(databases, "RESOLVE_TIMEOUT_SECONDS", SHORT_SECONDS)
     admit, is_called = Server._admit, threading.Event()
 
     def delay(method, seconds):
@@ -96,53 +93,6 @@ def test_clients_does_not_take_silence_for_an_empty_list(shared_nodes, delay, ar
     delay("Clients", SECONDS)
     status, output = run("clients", *(arguments or ["--cluster"]), shared_nodes.addresses, timeout=1)
     assert (status, "no client" in output) == (1, False), output
-
-
-def test_a_storage_name_waits_for_a_slow_catalog(tmp_path, delay):
-    with closing(Nodes(tmp_path, count=1)) as nodes:
-        delay("Databases", SLOW_SECONDS)
-        for command in ("log", "clients"):
-            status, output = run(command, f"raftstorage://{nodes.addresses}?storage=main")
-            assert (status, "unknown whether" in output) == (0, False), output
-
-
-@pytest.mark.parametrize("command", ["log", "status"])
-def test_one_request_for_a_storage_name_gets_the_whole_timeout(stopped_uri, command, monkeypatch):
-    timeouts = []
-    monkeypatch.setattr(
-        databases, "Catalog", lambda nodes, timeout: timeouts.append(timeout) or Catalog(nodes, timeout=timeout)
-    )
-    run(command, stopped_uri, timeout=0.1)
-    assert timeouts == [SHORT_SECONDS, SHORT_SECONDS, 0.1]
-
-
-@pytest.fixture
-def stopped_uri(monkeypatch):
-    """A URI with a storage name, whose port refuses connections."""
-    monkeypatch.setattr(databases, "RESOLVE_TIMEOUT_SECONDS", SHORT_SECONDS)
-    with socket.socket() as reserved:
-        reserved.bind(("127.0.0.1", 0))
-        yield f"raftstorage://127.0.0.1:{reserved.getsockname()[1]}?storage=main"
-
-
-@pytest.mark.parametrize("command", ["log", "pack", "member list", "database create shop"])
-@pytest.mark.parametrize("timeout", [0.1, SLOW_SECONDS])
-def test_a_command_does_not_start_once_its_storage_name_has_used_up_the_timeout(stopped_uri, command, timeout):
-    status, output = run(*command.split(), "--cluster", stopped_uri, timeout=timeout)
-    assert (status, "cannot find out which database storage=main" in output) == (1, True), output
-
-
-@pytest.mark.parametrize("command", ["status", "top", "clients", "database list"])
-def test_a_command_that_reports_silent_nodes_starts_without_its_storage_name(stopped_uri, command):
-    status, output = run(*command.split(), "--cluster", stopped_uri, timeout=0.1)
-    assert (status, "cannot find out" in output, "unknown whether" in output) == (1, False, True), output
-
-
-def test_a_test_restore_runs_without_its_storage_name(stopped_uri, shared_nodes, tmp_path):
-    with closing(ZODB.DB(ClientStorage(shared_nodes.addresses))):  # this commits the root
-        assert run("backup", str(tmp_path), "--cluster", shared_nodes.addresses)[0] == 0
-    status, output = run("backup", "try", str(tmp_path), "--cluster", stopped_uri, timeout=0.1)
-    assert (status, "last transaction" in output) == (1, True), output
 
 
 def test_status_denies_a_database_only_while_the_cluster_has_a_leader(tmp_path):

@@ -117,7 +117,7 @@ class ModelDatabase:
     def pack(self, rng):
         self.back_up()
         collects = rng.random() < 0.8
-        run("pack", self.location, *([] if collects else ["--no-collect"]))
+        run("pack", "--days=0", self.location, *([] if collects else ["--no-collect"]))
         if collects:
             self.objects = reachable(self.objects)
 

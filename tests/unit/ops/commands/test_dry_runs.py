@@ -24,7 +24,7 @@ DATABASE_COMMANDS = [
     "migrate embedded:data",
     "migrate raftstorage+embedded://data",
     "undo --cluster embedded:data 0400000000000000",
-    "pack embedded:data",
+    "pack embedded:data --days 0",
     "revert --cluster embedded:data folder --at 2026-01-01T00:00Z",
     "blobs offload ./store --cluster embedded:data",
     "blobs adopt ./store --cluster embedded:data",

@@ -21,7 +21,7 @@ COMMANDS = {
     "log --cluster {db}": 0,
     "show 0x0 --cluster {db}": 1,
     "verify {db} --references": 0,
-    "pack {db} --dry-run": None,
+    "pack {db} --days 0 --dry-run": None,
     "export {directory}/Data.fs --cluster {db}": 1,
     "backup {directory}/backup --cluster {db}": 0,
 }

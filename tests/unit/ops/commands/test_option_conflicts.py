@@ -15,9 +15,9 @@ from tests.support.ledger import run
         ("restore ./b --cluster NODE --in-place --at=", "--at is empty"),
         ("restore ./b --cluster NODE --in-place --at= --allow-empty", "--allow-empty is ignored"),
         ("blobs offload ./store --cluster NODE --follow --dry-run", "cannot be combined with --follow"),
-        ("pack NODE --days 1 --collect-in shop", "requires --scheduled"),
-        ("pack NODE --scheduled", "requires --days or --time"),
-        ("pack NODE --scheduled --days 1 --no-collect", "excludes --collect and --no-collect"),
+        ("pack NODE --days 1 --collect-in shop --collect", "cannot be combined"),
+        ("pack NODE --scheduled", "--days 7"),
+        ("pack NODE --scheduled --days 1 --no-collect", "cannot be combined"),
         ("pack NODE/shop --days 1 --all", "cannot be combined with the database name"),
     ],
 )

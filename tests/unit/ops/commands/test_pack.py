@@ -49,7 +49,9 @@ def addresses(tmp_path: Path) -> str:
 @pytest.fixture
 def invoke(addresses: str) -> Invoke:
     def run(*arguments: str) -> tuple[int, str]:
-        result = CliRunner().invoke(app, ["pack", "--cluster", addresses, *arguments])
+        has_time = any(each.startswith(("--days", "--time")) and each != "--timeout" for each in arguments)
+        default = [] if has_time else ["--days=0"]
+        result = CliRunner().invoke(app, ["pack", "--cluster", addresses, *default, *arguments])
         return result.exit_code, result.output
 
     return run
@@ -172,13 +174,13 @@ def test_a_time_slightly_in_the_future_means_now(addresses: str, invoke: Invoke)
 
 
 def test_no_leader_and_old_members(nobody: str) -> None:
-    result = CliRunner().invoke(app, ["pack", "--cluster", nobody, "--timeout", "0.2"])
+    result = CliRunner().invoke(app, ["pack", "--days=0", "--cluster", nobody, "--timeout", "0.2"])
     assert result.exit_code == 1
     with (
         mock.patch.object(Cluster, "open", lambda self, timeout: None),
         mock.patch.object(Cluster, "supports_level", lambda self, level: False),
     ):
-        result = CliRunner().invoke(app, ["pack"])
+        result = CliRunner().invoke(app, ["pack", "--days=0", "--no-collect"])
     assert (result.exit_code, "does not support packing" in result.output) == (1, True)
 
 

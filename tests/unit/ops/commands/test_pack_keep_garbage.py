@@ -67,23 +67,23 @@ def test_the_mark_lasts_until_a_pack_overrides_it(db_address, tmp_path, event):
         run("backup", tmp_path / "backup", "--cluster", db_address)
         run("restore", tmp_path / "backup", "--dir", tmp_path / "restored")
         db_address = f"embedded:{tmp_path}/restored"
-    assert "unreferenced objects would be kept" in run("pack", db_address, "--dry-run").stdout
-    run("pack", db_address, "--no-collect")
-    run("pack", db_address)
+    assert "unreferenced objects would be kept" in run("pack", "--days=0", db_address, "--dry-run").stdout
+    run("pack", "--days=0", db_address, "--no-collect")
+    run("pack", "--days=0", db_address)
     with closing(ZODB.DB(ClientStorage(db_address))) as db:
         with db.transaction() as connection:
             connection.root()["later"] = True
         db.pack()
     assert exists(db_address, oid)
-    run("pack", db_address, "--collect")
+    run("pack", "--days=0", db_address, "--collect")
     assert not exists(db_address, oid)
-    assert json.loads(run("pack", db_address, "--dry-run", "--json").stdout)["collect"] is False
+    assert json.loads(run("pack", "--days=0", db_address, "--dry-run", "--json").stdout)["collect"] is False
 
 
 def test_an_empty_database_cannot_be_marked(db_address):
     ClientStorage(db_address).close()
     assert "the database is empty" in run("keep-garbage", db_address, status=1).stderr
-    assert "nothing to pack" in run("pack", db_address, "--dry-run").stdout
+    assert "nothing to pack" in run("pack", "--days=0", db_address, "--dry-run").stdout
 
 
 @pytest.mark.parametrize("wrap", [lambda storage: storage, HexStorage])
@@ -133,9 +133,9 @@ def test_a_dry_run_predicts_the_pack_and_changes_nothing(db_address, tmp_path, r
 
 def test_a_dry_run_lists_classes_and_reports_unreadable_records(db_address):
     add_garbage(db_address)
-    assert "  1 persistent.mapping.PersistentMapping" in run("pack", db_address, "--dry-run").stdout
+    assert "  1 persistent.mapping.PersistentMapping" in run("pack", "--days=0", db_address, "--dry-run").stdout
     with closing(ClientStorage(db_address)) as storage:
         commit(storage, {Z64: (storage.load(Z64)[1], b".e encrypted")})
-    assert "garbage would not be collected" in run("pack", db_address, "--dry-run", status=3).stdout
+    assert "garbage would not be collected" in run("pack", "--days=0", db_address, "--dry-run", status=3).stdout
     assert "--no-collect" in run("keep-garbage", db_address).stderr
-    assert "unreferenced objects would be kept" in run("pack", db_address, "--dry-run").stdout
+    assert "unreferenced objects would be kept" in run("pack", "--days=0", db_address, "--dry-run").stdout

@@ -306,7 +306,7 @@ class Pack(Operation, row="pack"):
     uses_stores = False
 
     def arguments(self):
-        return self.world.address(SHOP), "--days", "0"
+        return self.world.address(SHOP), "--days", "0", "--collect-in", SHOP
 
     def check_done(self, name):
         with self.world.connect(name) as cluster:
@@ -317,7 +317,7 @@ class Pack(Operation, row="pack"):
 
 class PackNothing(Pack, row="pack --days=7"):
     def arguments(self):
-        return self.world.address(SHOP), "--days", "7"
+        return self.world.address(SHOP), "--days", "7", "--collect-in", SHOP
 
     def prepare(self):
         self.history = self.list_history()
@@ -333,7 +333,7 @@ class PackNothing(Pack, row="pack --days=7"):
 class PackWithoutCollection(Pack, row="pack --no-collect"):
     def arguments(self):
         self.before = self.world.status(SHOP)
-        return *super().arguments(), "--no-collect"
+        return self.world.address(SHOP), "--days", "0", "--no-collect"
 
     def check_done(self, name):
         status = self.world.status(name)
