@@ -11,6 +11,8 @@ from persistent.mapping import PersistentMapping
 from raftstorage.client import ClientStorage, ConflictError
 from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.proto import MAX_PART_OBJECTS
+from ZODB.Connection import TransactionMetaData
+from ZODB.serialize import referencesf
 
 pytestmark = pytest.mark.integration
 
@@ -103,6 +105,32 @@ def test_a_pack_waits_for_an_older_vote_and_keeps_what_it_links(db):
         packs[0].result(30)
     editor.cacheMinimize()
     assert editor.root.archive["report"]["text"] == "figures"
+
+
+@pytest.mark.parametrize("padding", [0, MAX_PART_OBJECTS])
+@pytest.mark.parametrize("has_voted", [False, True])
+def test_an_undo_beside_a_pack_restores_no_dangling_reference(db, has_voted, padding):
+    with db.transaction() as connection:
+        connection.root.inbox = inbox = PersistentMapping(report=PersistentMapping(text="figures"))
+    with db.transaction() as connection:
+        del connection.root.inbox["report"]
+        connection.root.others = [PersistentMapping() for _ in range(padding)]
+    storage, deletion = db.storage, db.lastTransaction()
+    storage.tpc_begin(metadata := TransactionMetaData())
+    storage.undo(deletion, metadata)
+    with ThreadPoolExecutor(1) as pool:
+        if has_voted:
+            storage.tpc_vote(metadata)
+            with pytest.raises(TimeoutError):
+                (pack := pool.submit(db.pack)).result(0.3)
+            storage.tpc_finish(metadata)
+            pack.result(30)
+            assert all(map(storage.load, referencesf(storage.load(inbox._p_oid)[0])))
+        else:
+            pool.submit(db.pack).result(30)
+            with pytest.raises(ConflictError, match="pack"):
+                storage.tpc_vote(metadata)
+            storage.tpc_abort(metadata)
 
 
 def test_a_pack_of_older_history_causes_no_conflict(db):
