@@ -76,7 +76,12 @@ def test_a_backup_keeps_its_subscription_after_a_switchover(site: Site, tmp_path
     with ExitStack() as stack:
         old = Site(tmp_path, stack)
         admin.subscribe(old.clients["job"], "moved", Z64)
+        admin.subscribe(old.clients["tenant"], "of a tenant", Z64)
         admin.move_subscriptions(old.clients["app"], site.clients["app"])
+    admin.subscribe(site.clients["tenant"], "of a tenant", Z64)
+    assert "moved" not in [each.name for each in admin.list_subscriptions(site.clients["tenant"])]
+    with pytest.raises(admin.ForeignSubscription):
+        admin.subscribe(site.clients["tenant"], "moved", site.db.lastTransaction())
     admin.subscribe(site.clients["job"], "moved", Z64)
     with pytest.raises(admin.ForeignSubscription):
         admin.subscribe(site.clients["developer"], "moved", Z64)
