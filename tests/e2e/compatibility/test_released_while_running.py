@@ -1,4 +1,4 @@
-"""What earlier releases left while they ran stays usable: see `tests/released/running.py`."""
+"""What earlier releases left while they ran stays usable: see `tests/campaigns/upgrades/samples.py`."""
 
 from __future__ import annotations
 

@@ -43,7 +43,7 @@ def test_checked_operations_are_counted() -> None:
         commit(1, 7, 8, {X: b"2"}, outcome="refused", number=2),
         commit(1, 9, None, {X: b"3"}, {X: 5}, number=3),
     )
-    expected = CheckCounts(acknowledged=1, refused=1, unknown=1, reads=2, linearizable=1, progress=1)
+    expected = CheckCounts(acknowledged=1, refused=1, unknown=1, reads=2, linearizable=1, told=1)
     assert check_all(history(*events), TRUTH) == expected
 
 

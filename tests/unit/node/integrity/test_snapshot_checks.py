@@ -43,7 +43,7 @@ def node(monkeypatch):
 
 
 def make_guard(node):
-    return IncomingGuard(node.driver, node.snapshots, node.installer, node.marker, node.inspector)
+    return IncomingGuard(node.driver, node.snapshots, node.installer, node.marker, node.inspector, node.transfers)
 
 
 def choose(node):
@@ -94,7 +94,7 @@ def test_a_receiver_that_has_caught_up_discards_the_unchecked_snapshot(node):
 
 
 def test_a_sender_repeats_a_killed_check_while_the_snapshot_is_used(node):
-    guard = OutgoingGuard(node.marker, node.inspector, node.transfers)
+    guard = OutgoingGuard(node.marker, node.inspector)
     with pytest.raises(SnapshotError, match="killed"):
         asyncio.run(guard.check(FETCHED.path, 9, lambda: node.now >= 5))
     assert node.times == [0, 1, 3] and not node.marker.is_set

@@ -1,4 +1,4 @@
-"""Records what a release leaves while it runs: `python -m tests.released.running COMMIT`.
+"""Records what a release leaves while it runs: `python -m tests.campaigns.upgrades.samples COMMIT`.
 
 The samples are a killed node with its client's caches, an export, and a secondary site with its primary. The
 release runs from the git history, with this environment's packages. One sample for each format is enough.
