@@ -18,7 +18,6 @@ from raftstorage.ops.backups.restore_targets import find_backup, select_one
 from raftstorage.ops.backups.single import describe_restored
 from raftstorage.ops.connect.clusters import open_cluster
 from raftstorage.ops.connect.other_databases import describe_choices, refuse_omission
-from raftstorage.ops.inspection.joint import check_split_commits, iter_later_transactions
 from raftstorage.ops.output.errors import CommandError
 from raftstorage.ops.output.terminal import echo, print_result, prompt
 from raftstorage.proto.databases import DEFAULT_DATABASE
@@ -51,6 +50,8 @@ def run_in_place(
     wait_timeout: float,
 ) -> None:
     """Return `databases`, each given as addresses with its name, to the time `at` in the backup at `location`."""
+    from raftstorage.ops.inspection.joint import check_split_commits
+
     begun, warnings = time.monotonic(), list[str]()
     discarded: dict[str, _Discarded] = {}  # by database
 
@@ -146,6 +147,8 @@ def _select(location: str, targets: Sequence[Cluster], at: str) -> list[RestoreP
 
 
 def _list_discarded(plan: RestorePlan) -> _Discarded:
+    from raftstorage.ops.inspection.joint import iter_later_transactions
+
     discarded = _Discarded([], Counter())
     for each in iter_later_transactions(plan.target, plan.source.point) if plan.objects else ():
         discarded.tids.append(each.tid)

@@ -24,7 +24,6 @@ from raftstorage.ops.arguments.options import (
 )
 from raftstorage.ops.connect.clusters import open_cluster
 from raftstorage.ops.connect.storages import check_addresses, open_objects
-from raftstorage.ops.inspection.joint import check_split_commits, iter_later_transactions
 from raftstorage.ops.output.errors import CommandError
 from raftstorage.ops.output.progress import track_items
 from raftstorage.ops.output.terminal import cli_command, echo, print_json
@@ -245,6 +244,8 @@ def _check_other_databases(
     connection: Connection, plan: RevertPlan, past_tid: bytes, waived: list[str] | None, *, dry_run: bool
 ) -> list[str]:
     """Refuse to revert a part of a joint commit. Returns warnings, as if another database may share an object."""
+    from raftstorage.ops.inspection.joint import check_split_commits, iter_later_transactions
+
     cluster = connection.db().storage.cluster
     warnings = check_split_commits(
         [cluster],

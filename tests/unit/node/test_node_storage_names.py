@@ -125,14 +125,6 @@ def test_no_name_falls_back_after_the_first_creation(hosting: Hosting) -> None:
     assert "'shop'" in run("log", f"raftstorage://{hosting.addresses}?storage=shop", status=1)
 
 
-def test_a_client_that_sends_no_name_is_refused_only_by_an_empty_default_database(hosting: Hosting) -> None:
-    assert hosting.handshake().HasField("welcome")
-    hosting.catalog.create(["shop"])
-    assert "too old to name a database" in hosting.handshake().failure.message
-    write(hosting.database(), used=True)
-    assert hosting.handshake().HasField("welcome")
-
-
 def test_an_embedded_directory_opens_only_its_default_database(tmp_path: Path) -> None:
     with start_nodes(tmp_path, 1) as nodes, Hosting(nodes) as hosting:
         write(hosting.database(), default=True)

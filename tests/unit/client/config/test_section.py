@@ -299,8 +299,6 @@ def include_shipped_file(monkeypatch: pytest.MonkeyPatch, uri: str) -> RaftStora
 
 
 SHIPPED_OPTIONS = {
-    "consistency": "latest",
-    "commit_first": True,
     "cache_size": 128 << 20,
     "blob_dir": "/cache",
     "blob_cache_size": 2 << 30,

@@ -592,7 +592,8 @@ def test_an_allow_list(capsys: Any) -> None:
 
 
 def test_savepoint_of_the_thread_transaction_is_rejected_within_a_block(db: Any) -> None:
-    transaction.manager.clearSynchs()  # Ignore connections left over from other tests.
+    transaction.manager.clearSynchs()  # Ignore the connections and the transaction that other tests have left.
+    transaction.abort()
     for name, instead in {
         "savepoint": r"connection\.savepoint",
         "abort": r"connection\.abort",

@@ -60,7 +60,6 @@ def test_only_a_refusal_that_nothing_else_shows_gets_a_marker(mocks, tmp_path, e
         ({}, {"missing": True}, False),
         ({}, {"refusal": 1}, False),
         ({"restore_refusal": "reason"}, {}, False),
-        ({"level": CONFIRMED_TIME_LEVEL - 1}, {}, False),
     ],
 )
 def test_a_marker_adds_nothing_to_an_existing_report(mocks, limits, known, is_reported):

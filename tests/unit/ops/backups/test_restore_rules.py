@@ -154,20 +154,19 @@ def test_only_the_mark_of_the_same_restore_is_not_other_data(
 
 
 @pytest.mark.parametrize(
-    ("is_supported", "reason", "lost", "first_free", "outcome"),
+    ("reason", "lost", "first_free", "outcome"),
     [
-        (True, None, None, 4, ""),
-        (True, None, 1, 3, "may reuse"),
-        (True, pb.INVALID, None, 4, "INVALID"),
-        (True, pb.READ_ONLY, None, 4, RequestRefused),
-        (False, None, None, 4, "too old"),
+        (None, None, 4, ""),
+        (None, 1, 3, "may reuse"),
+        (pb.INVALID, None, 4, "INVALID"),
+        (pb.READ_ONLY, None, 4, RequestRefused),
     ],
 )
 def test_a_restore_that_cannot_skip_the_later_oids_says_so(
-    archive, monkeypatch, caplog, is_supported, reason, lost, first_free, outcome
+    archive, monkeypatch, caplog, reason, lost, first_free, outcome
 ):
     monkeypatch.setattr(restore, "skip_oids", skip_oids := Mock(return_value=99))
-    target = Mock(**{"supports_level.return_value": is_supported})
+    target = Mock()
     target.call_leader.side_effect = reason and RequestRefused(pb.Failure(reason=reason))
     if lost:
         archive.store.remove(archive.manifest.parts[lost].name)
@@ -175,7 +174,7 @@ def test_a_restore_that_cannot_skip_the_later_oids_says_so(
         error = attempt(restore.skip_issued_oids, archive, target)
     assert error is outcome or (outcome in caplog.text and bool(outcome) == bool(caplog.records))
     assert (skip_oids.call_args.args[0], bool(damage)) == (first_free, bool(lost))
-    assert target.call_leader.called == is_supported
+    assert target.call_leader.called
 
 
 @pytest.mark.parametrize(("has_manifest", "first_free"), [(True, 8), (False, 4)])

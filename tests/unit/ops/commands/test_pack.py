@@ -17,7 +17,6 @@ import ZODB
 from persistent.mapping import PersistentMapping
 from raftstorage.client import ClientStorage
 from raftstorage.client import open as open_database
-from raftstorage.client.cluster import Cluster
 from raftstorage.ops.admin import pack
 from raftstorage.ops.cli import app
 from raftstorage.ops.commands.pack import EXIT_NOT_COLLECTED
@@ -173,15 +172,9 @@ def test_a_time_slightly_in_the_future_means_now(addresses: str, invoke: Invoke)
     assert (status, "removed 6 records" in output) == (0, True), output
 
 
-def test_no_leader_and_old_members(nobody: str) -> None:
+def test_no_leader(nobody: str) -> None:
     result = CliRunner().invoke(app, ["pack", "--days=0", "--cluster", nobody, "--timeout", "0.2"])
     assert result.exit_code == 1
-    with (
-        mock.patch.object(Cluster, "open", lambda self, timeout: None),
-        mock.patch.object(Cluster, "supports_level", lambda self, level: False),
-    ):
-        result = CliRunner().invoke(app, ["pack", "--days=0", "--no-collect"])
-    assert (result.exit_code, "does not support packing" in result.output) == (1, True)
 
 
 def test_a_rejected_pack_is_reported(addresses: str, invoke: Invoke) -> None:

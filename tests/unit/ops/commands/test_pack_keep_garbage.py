@@ -137,5 +137,5 @@ def test_a_dry_run_lists_classes_and_reports_unreadable_records(db_address):
     with closing(ClientStorage(db_address)) as storage:
         commit(storage, {Z64: (storage.load(Z64)[1], b".e encrypted")})
     assert "garbage would not be collected" in run("pack", "--days=0", db_address, "--dry-run", status=3).stdout
-    assert "--no-collect" in run("keep-garbage", db_address).stderr
+    run("keep-garbage", db_address)
     assert "unreferenced objects would be kept" in run("pack", "--days=0", db_address, "--dry-run").stdout
