@@ -12,8 +12,6 @@ MAX_NAME_CHARS = 63
 MAX_JOINT_PARTICIPANTS = 16
 #: The names that are reserved for the databases of `helm test` and of drills, which hold no application's data.
 CHECK_DATABASES = ("raftstorage-checks", "drill")
-#: Starts the report of a copy that has only the default database, although the operator has not chosen that.
-OMISSION_PREFIX = "it leaves out "
 #: A message names at most this many databases.
 MAX_NAMED_DATABASES = 5
 

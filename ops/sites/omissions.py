@@ -13,7 +13,7 @@ from raftstorage.client.cluster.calls import admin
 from raftstorage.client.errors import ClusterError
 from raftstorage.ops.backups.backup_set import list_named_backups
 from raftstorage.ops.connect.other_databases import list_other_databases, refuse_omission
-from raftstorage.proto.databases import OMISSION_PREFIX, format_names
+from raftstorage.proto.databases import format_names
 from raftstorage.proto.sites import BACKUP_PREFIX
 from raftstorage.proto.tids import Z64
 
@@ -44,10 +44,10 @@ class OmissionWatcher:
         )
         refuse_omission("replication", self._list_omitted(), choices)
 
-    def describe_problem(self) -> str:
-        """Return the problem for the site's status, or ""."""
+    def describe_omitted(self) -> str:
+        """Return the omitted databases for the site's status, or ""."""
         omitted = self._list_omitted()
-        return OMISSION_PREFIX + format_names(omitted) if omitted else ""
+        return format_names(omitted) if omitted else ""
 
     def _list_omitted(self) -> list[str]:
         source = self._source
