@@ -95,9 +95,19 @@ def _diff_values(old: Any, new: Any, step: str, comparator: Comparator) -> Itera
     elif type(old) is type(new) and isinstance(old, list | tuple):
         yield from _diff_sequences(old, new, step, comparator)
     elif isinstance(old, Instance) and isinstance(new, Instance) and comparator.is_equal(old.maker, new.maker):
-        in_old, in_new = (get_elements(each) or [] for each in (old, new))
-        yield from _diff_by_key(in_old, in_new, step, comparator)
+        yield from _diff_instances(old, new, step, comparator)
     else:
+        yield Change(step, old, new)
+
+
+def _diff_instances(old: Instance, new: Instance, step: str, comparator: Comparator) -> Iterator[Change]:
+    """Compare two instances of one class. The order of their items may matter, as in an OrderedDict."""
+    in_old, in_new = (get_elements(each) or [] for each in (old, new))
+    changes = _diff_by_key(in_old, in_new, step, comparator)
+    if (first := next(changes, None)) is not None:
+        yield first
+        yield from changes
+    elif not comparator.is_equal(old.items, new.items):
         yield Change(step, old, new)
 
 

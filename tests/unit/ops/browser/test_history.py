@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 import time
+from collections import OrderedDict
 from contextlib import closing
 from itertools import pairwise
 
@@ -163,6 +164,13 @@ def test_a_blob_and_a_large_mapping_show_their_changes(site):
     history = site.browse().click("'blob'").click("history").text
     assert "3 bytes → 6 bytes" in history and "stored: 3 bytes" in history
     assert "and 4,970 more" in site.browse().click("'large'").click("history").text
+
+
+def test_a_new_order_of_an_ordered_dict_is_a_change(site):
+    site.commit("ada", lambda root: root.update(steps=OrderedDict(pay=1, ship=2)))
+    site.commit("bob", lambda root: root.update(steps=OrderedDict(ship=2, pay=1)))
+    history = site.browse().click("history").text
+    assert "stored again" not in history and "{'ship': 2, 'pay': 1}" in history
 
 
 def test_a_removed_object_is_marked_until_a_pack_removes_it(site):
