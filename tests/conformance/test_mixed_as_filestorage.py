@@ -381,7 +381,7 @@ class Mixed:
         else:
             self.transact()
         if self.ours.other is not None:
-            self.ours.storage.hear_all()
+            self.ours.storage.catch_up()
         for oid in OIDS:
             (data, serial), (also, other) = (side.current(oid) for side in self.sides)
             assert data == also, (

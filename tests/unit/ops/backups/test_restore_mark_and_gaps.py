@@ -151,8 +151,9 @@ def test_a_secondary_site_copies_the_mark(db, archive, target, through_backup):
 def test_an_import_copies_the_mark_and_an_export_reports_it(db, archive, tmp_path):
     gc_marker.store_mark(db.storage.cluster)
     back_up(archive, db.storage.cluster)
-    (note,) = run_import(f"backup:{tmp_path}/backup", address := f"embedded:{tmp_path}/imported").notes
-    assert "raftstorage keep-garbage" in note
+    run_import(f"backup:{tmp_path}/backup", address := f"embedded:{tmp_path}/imported")
+    with closing(ClientStorage(address)) as storage:
+        assert gc_marker.has_mark(storage.cluster)
     assert "pack-gc false" in run_export(tmp_path / "Data.fs", address, current_only=True).notes[0]
 
 
