@@ -6,7 +6,6 @@ Clients decide how many transactions are unfinished, so a file for each could us
 from __future__ import annotations
 
 import os
-import threading
 import weakref
 from bisect import bisect_right
 from contextlib import suppress
@@ -15,6 +14,7 @@ from typing import NamedTuple
 
 from raftstorage.proto.util.files import Spool, punch_hole
 from raftstorage.proto.util.forks import identify_process
+from raftstorage.proto.util.threads import native_lock
 
 #: Extents start at multiples of this size, because a file system frees only whole blocks.
 BLOCK_BYTES = 4096
@@ -31,7 +31,7 @@ class SpoolFile:
 
     def __init__(self, directory: Path | None) -> None:
         self.directory = directory
-        self._lock = threading.Lock()
+        self._lock = native_lock()
         self._file: weakref.ref[Spool] | None = None
         self._end = 0
 
