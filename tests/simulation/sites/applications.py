@@ -226,7 +226,7 @@ class Writer(Application):
         """Finish the commit, and return its tid, or b"" if the outcome is unknown."""
         try:
             if self._rng.random() < 0.5:
-                return storage.commit_at_once(work)[0]
+                return storage.commit_one_phase(work)[0]
             storage.tpc_vote(work)
             return storage.tpc_finish(work)
         except CommitOutcomeUnknown as unknown:

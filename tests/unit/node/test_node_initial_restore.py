@@ -117,7 +117,7 @@ def test_a_refused_restore_is_reported_and_holds_back_only_new_backups(
                 assert read(hosting.database())["state"] == "own"
                 write(hosting.database(), number=number)
             run("backup", tmp_path / "existing", *recurring, "--all")
-            for kind, options in (("one", ()), ("all", ("--all",))):
+            for kind, options in (("one", ("--cluster", f"{nodes.addresses}/1")), ("all", ("--all",))):
                 new = tmp_path / f"{kind}-{number}"
                 run("backup", new, *recurring, *options, status=is_refused)
                 assert any(each.is_file() for each in new.rglob("*")) != is_refused

@@ -330,7 +330,7 @@ def test_one_address_is_enough_for_commands(secured, tmp_path, monkeypatch, entr
     assert entrance in run("database", "list", address)
     if entrance == "tunnel":
         run("verify", address)
-        run("backup", str(tmp_path / "backup"), "--cluster", address)
+        run("backup", str(tmp_path / "backup"), "--cluster", address, "--all")
         run("pack", address, "--days", "30")
 
 
