@@ -161,6 +161,7 @@ def test_release_is_backed_up_and_restored(helm: str, pods: Kubelet) -> None:
         assert process.stdout
         assert "the database is empty" in process.stdout.readline()
         assert "restored together" in process.stdout.readline()
+        assert "/backup/objects" in process.stdout.readline()
         pods.ask(["raftstorage", "shell", ADDRESS, "--command=root.answer = 42; transaction.commit()"])
         assert "written: complete up to" in process.stdout.readline()
         process.terminate()

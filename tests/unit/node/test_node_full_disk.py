@@ -50,6 +50,7 @@ async def nodes(directory: Path, count: int, reserve: int = 0) -> AsyncIterator[
                 election_ticks=ELECTION_TICKS,
                 metrics="127.0.0.1:0",
                 disk_reserve_bytes=reserve,
+                may_rejoin=False,  # the nodes start one after another
             ),
             fatal=fatal,
         )
@@ -146,7 +147,7 @@ def test_leadership_moves_to_a_node_with_free_space(tmp_path: Path) -> None:
 
 
 def test_a_failed_transfer_is_logged(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
-    async def time_out(target: int) -> int:
+    async def time_out(target: int, **_: object) -> int:
         raise TimeoutError
 
     async def work() -> None:

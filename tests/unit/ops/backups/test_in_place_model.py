@@ -66,6 +66,7 @@ class ModelDatabase:
 
     def __init__(self, location, directory, stack):
         self.location, self._backup = location, str(directory / "backup")
+        self._name = location.rpartition("/")[2]
         self.storage = stack.enter_context(closing(ClientStorage(location, blob_dir=str(directory / "blobs"))))
         self.operator = stack.enter_context(open_cluster(location, "restore", 60, read_only=False))
         self.objects, self.states = {}, {}
@@ -117,7 +118,7 @@ class ModelDatabase:
     def pack(self, rng):
         self.back_up()
         collects = rng.random() < 0.8
-        run("pack", "--days=0", self.location, *([] if collects else ["--no-collect"]))
+        run("pack", "--days=0", self.location, f"--collect-in={self._name}" if collects else "--no-collect")
         if collects:
             self.objects = reachable(self.objects)
 

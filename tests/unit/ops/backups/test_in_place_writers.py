@@ -87,4 +87,5 @@ def test_an_older_client_commits_again_only_after_a_restart(db_address, restore,
 def test_a_current_client_sets_the_mark_after_a_restore(db_address, restore):
     with closing(ClientStorage(db_address)) as storage:
         restore()
-        assert gc_marker.mark(storage.cluster) and gc_marker.is_marked(storage.cluster)
+        gc_marker.mark(storage.cluster)
+        assert gc_marker.is_marked(storage.cluster)

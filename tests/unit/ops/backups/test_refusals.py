@@ -202,7 +202,7 @@ def test_a_refusal_for_one_database_is_reported(hosting: Hosting) -> None:
     hosting.catalog.create(["shop"])
     write(hosting.database("shop"), answer=42)
     directory = Path("set/databases", hosting.catalog.list().databases[1].id)
-    assert back_up(hosting, "default")
+    assert invoke("backup", "make", "default", "--cluster", f"{hosting.addresses}/1") == 0
     assert back_up(hosting, "set", "--all")
     directory.rename("shop")
     shutil.copytree("default", directory)

@@ -101,7 +101,7 @@ def test_readers_repeat_no_listing_needlessly(tmp_path):
         # A restore lists each database again at its end, to skip the oids that were issued meanwhile.
         for listings, *words in (
             (4, "backup", "list", LOCATION),
-            (3, "restore", LOCATION, "--dir", tmp_path / "one"),
+            (3, "restore", LOCATION, "--storage=1", "--dir", tmp_path / "one"),
             (6, "restore", LOCATION, "--all", "--dir", tmp_path / "all"),
         ):
             site.bucket.counts.clear()
