@@ -55,8 +55,8 @@ class Sites(ExitStack):
         replicator.begin()
         return replicator
 
-    def promote(self):
-        output = run("promote", "--cluster", self.south, "--all", "--force", "--gone", "--json")
+    def promote(self, *options):
+        output = run("promote", "--cluster", self.south, "--all", "--force", "--gone", "--json", *options)
         return json.JSONDecoder().raw_decode(output)[0], output
 
     def read_backups(self, names):
@@ -157,6 +157,6 @@ def test_a_source_that_cannot_be_read_is_reported_as_unchecked(sites, source, tm
     sites.backup.rename(tmp_path / "moved")
     sites.primary.kill(0)
     run("backup", "list", sites.backup, status=2)  # the manual's steps stop here
-    result, output = sites.promote()
+    result, output = sites.promote(*(["--without-backup"] if source == "backup" else []))
     assert (list(result["databases"]), result["source_checked"]) == (["1"], False)
     assert "could not check whether a database is missing" in output

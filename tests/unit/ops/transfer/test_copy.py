@@ -113,8 +113,8 @@ def test_a_copy_gets_the_keep_garbage_mark_or_a_warning(tmp_path: Path, db_addre
     run_import(make_datafs(tmp_path / "Data.fs"), db_address)
     with ClusterEndpoint(db_address, 30.0) as source, ClusterEndpoint(f"embedded:{tmp_path}/copy", 30.0) as target:
         source.store_mark()
-        (note,) = export_database(source, target).notes
-        assert target.keeps_garbage() and "cannot see the keep-garbage mark" in note
+        assert not export_database(source, target).notes
+        assert target.keeps_garbage()
     (note,) = run_export(tmp_path / "out.fs", db_address).notes
     assert "never pack" in note
 

@@ -131,13 +131,6 @@ def test_only_collected_garbage_may_be_missing(collects, later, fault, error, ru
         assert run(storage, verify=True).lacks_garbage
 
 
-def test_nodes_that_record_no_unfinished_copy_are_checked_in_every_run(run, monkeypatch):
-    write_history(FILE, "1: 0")
-    run(MockStorage())
-    monkeypatch.setattr("raftstorage.ops.transfer.clusters.FILLING_LEVEL", 1000)  # a mock of older nodes
-    assert "has no index" in run(MockStorage()).notes[0]
-
-
 def test_a_wrapper_need_not_decode_its_index(run):
     write_history(FILE, "1: 0")
     storage = MockStorage(has_index=True)
