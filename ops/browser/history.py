@@ -23,7 +23,7 @@ from raftstorage.ops.inspection.pickle_reader import Reference
 from raftstorage.proto.tids import Z64, previous_tid
 from raftstorage.proto.util.text import format_count
 
-#: The maximum number of transactions that one search examines.
+#: A search examines at most this many transactions.
 MAX_EXAMINED_TRANSACTIONS = 200
 MOVED_KEYS = "Only some nodes of a BTree are compared here, so a key may only have moved from or to another node."
 

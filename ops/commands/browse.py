@@ -8,7 +8,7 @@ from typing import Annotated, Any
 
 import typer
 from raftstorage.node.diagnostics.databases import summarize_databases
-from raftstorage.node.diagnostics.status import list_replies
+from raftstorage.node.diagnostics.status import describe_no_reply, list_replies
 from raftstorage.ops.addresses import DEFAULT_ADDRESSES, split_location
 from raftstorage.ops.admin.polling import query_enough_nodes
 from raftstorage.ops.arguments.backup_key import with_key_file
@@ -58,4 +58,6 @@ def browse(
 def _list_ids(nodes: str, timeout: float) -> dict[str, str]:
     """Return the ids of a cluster's databases by name. The result is empty if no node responds."""
     statuses = query_enough_nodes(nodes, timeout, list_replies)
+    if not list_replies(statuses):
+        echo(f"warning: cannot list the other databases: {describe_no_reply(statuses)}", err=True)
     return {each.status.name: each.status.id for each in summarize_databases(statuses)}

@@ -50,6 +50,5 @@ def test_compatible_arguments(released: str, offered: str, is_compatible: bool) 
 def test_only_the_names_that_the_manual_shows_are_recorded() -> None:
     shown = {"name m.C.close", "argument m.C.close(force=)", "flag raftstorage pack --days"}
     assert (
-        names.select_mentioned({*shown, "name m.C.mend"}, "To mend it, call `C.close()`, or `pack --days`.")
-        == shown
+        names.select_mentioned({*shown, "name m.C.fix"}, "To fix it, call `C.close()`, or `pack --days`.") == shown
     )

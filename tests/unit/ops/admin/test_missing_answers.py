@@ -71,12 +71,14 @@ def test_drop_distinguishes_a_missing_status_from_a_missing_database(shared_node
     assert "silent" in [each.name for each in Catalog(shared_nodes.addresses, timeout=SECONDS).list().databases]
 
 
-def test_browse_waits_for_a_slow_status_and_lists_nothing_without_one(shared_nodes, delay):
+def test_browse_waits_for_a_slow_status_and_warns_without_one(shared_nodes, delay, capsys):
     create_database(shared_nodes, "browsed")
     delay("Status", SLOW_SECONDS)
     assert "browsed" in browse._list_ids(shared_nodes.addresses, SECONDS)
+    assert not capsys.readouterr().err
     delay("Status", SECONDS)
     assert browse._list_ids(shared_nodes.addresses, SHORT_SECONDS) == {}
+    assert "cannot list the other databases" in capsys.readouterr().err
 
 
 def test_verify_waits_for_the_leader_before_it_reports_a_missing_database(shared_nodes, monkeypatch):
