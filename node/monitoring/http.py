@@ -1,4 +1,4 @@
-"""An HTTP server that serves the Prometheus metrics and the web console from a background thread.
+"""An HTTP server for the Prometheus metrics, the health checks and the web console, in a background thread.
 
 The console is a single page without external assets. It polls the node once per second.
 """
@@ -12,7 +12,7 @@ import ssl
 import sys
 import threading
 from base64 import b64encode
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from hashlib import sha256
 from pathlib import Path
@@ -25,12 +25,14 @@ from raftstorage.node.diagnostics.theme import THEME_CSS
 from raftstorage.proto.transport.tls import Access, ContextReloader, TlsFiles
 
 if TYPE_CHECKING:
-    from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
+    from wsgiref.types import StartResponse, WSGIEnvironment
 
+#: The paths of the metrics. At "/", a browser gets the console instead.
+METRICS_PATHS = ("/", "/metrics", "/metrics/")
 #: The path from which the console page fetches its data.
 DOCUMENT_PATH = "/console.json"
-#: Headers that are sent with every console response.
-CONSOLE_HEADERS = [("Cache-Control", "no-store"), ("X-Content-Type-Options", "nosniff")]
+#: Headers that are sent with every response except the metrics.
+HEADERS = [("Cache-Control", "no-store"), ("X-Content-Type-Options", "nosniff")]
 
 log = logging.getLogger(__name__)
 
@@ -58,7 +60,7 @@ class ConsolePage:
             ("Content-Type", "text/html; charset=utf-8"),
             ("Content-Security-Policy", policy),
             ("Referrer-Policy", "no-referrer"),
-            *CONSOLE_HEADERS,
+            *HEADERS,
         ]
 
     def _hash(self, element: str) -> str:
@@ -141,30 +143,48 @@ class _QuietHandler(WSGIRequestHandler):
         """Log nothing. The default would log a line for every scrape."""
 
 
-def _with_console(metrics: WSGIApplication, document: Callable[[], bytes]) -> WSGIApplication:
-    """Wrap the metrics application so that it also serves the console.
+class _Application:
+    """The WSGI application, which routes a request by its path. For the arguments, see `start_http_server`."""
 
-    A GET request for `/` that accepts HTML gets the console page, and DOCUMENT_PATH returns the console's data.
-    All other requests get the metrics.
-    """
-    page = ConsolePage()
+    def __init__(
+        self,
+        registry: CollectorRegistry,
+        console: Callable[[], bytes] | None,
+        checks: Mapping[str, Callable[[], bool]],
+    ) -> None:
+        self._metrics = make_wsgi_app(registry)
+        self._page = ConsolePage()
+        self._console = console
+        self._checks = checks
 
-    def answer(environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
-        path, method = environ["PATH_INFO"], environ["REQUEST_METHOD"]
-        if method == "GET" and path == "/" and "text/html" in environ.get("HTTP_ACCEPT", ""):
-            start_response("200 OK", page.headers)
-            return [page.content]
-        if method == "GET" and path == DOCUMENT_PATH:
-            try:
-                found, status = document(), "200 OK"
-            except Exception as error:  # the node is starting or stopping, or its event loop is stalled
-                log.debug("failed to collect the console's data", exc_info=error)
-                found, status = b"{}", "503 Service Unavailable"
-            start_response(status, [("Content-Type", "application/json"), *CONSOLE_HEADERS])
-            return [found]
-        return metrics(environ, start_response)
+    def __call__(self, environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
+        path = environ["PATH_INFO"]
+        if self._console is not None and environ["REQUEST_METHOD"] == "GET":
+            if path == "/" and "text/html" in environ.get("HTTP_ACCEPT", ""):
+                start_response("200 OK", self._page.headers)
+                return [self._page.content]
+            if path == DOCUMENT_PATH:
+                return _send_document(self._console, start_response)
+        if path in METRICS_PATHS:
+            return self._metrics(environ, start_response)  # type: ignore[no-any-return]
+        if path in self._checks:
+            status = "200 OK" if self._checks[path]() else "503 Service Unavailable"
+            text = status
+        else:
+            status = "404 Not Found"
+            text = f"{status}. Use one of: {', '.join(['/metrics', *self._checks])}"
+        start_response(status, [("Content-Type", "text/plain"), *HEADERS])
+        return [] if environ["REQUEST_METHOD"] == "HEAD" else [f"{text}\n".encode()]
 
-    return answer
+
+def _send_document(console: Callable[[], bytes], start_response: StartResponse) -> Iterable[bytes]:
+    try:
+        document, status = console(), "200 OK"
+    except Exception as error:  # the node is starting or stopping, or its event loop is stalled
+        log.debug("failed to collect the console's data", exc_info=error)
+        document, status = b"{}", "503 Service Unavailable"
+    start_response(status, [("Content-Type", "application/json"), *HEADERS])
+    return [document]
 
 
 def start_http_server(
@@ -173,18 +193,19 @@ def start_http_server(
     port: int,
     tls: Access | None = None,
     console: Callable[[], bytes] | None = None,
+    checks: Mapping[str, Callable[[], bool]] | None = None,
 ) -> WSGIServer:
     """Start an HTTP server for `registry`. The caller must shut it down and close it.
 
-    `console` returns the JSON that the console displays, and is called in the server's threads. If it is None, the
-    console is disabled. Raises OSError if the address cannot be bound.
+    `console` returns the JSON that the console displays. If it is None, the console is disabled. `checks` has
+    the health checks by path. Both are called in the server's threads.
+
+    Raises OSError if the address cannot be bound.
     """
     context = None if tls is None else tls.create_reloader(_create_ssl_context)
     if context is not None:
         context()  # so that there is an old certificate to keep, even before the first scrape
-    app = make_wsgi_app(registry)
-    if console is not None:
-        app = _with_console(app, console)
+    app = _Application(registry, console, checks or {})
     if host in WILDCARD_HOSTS and socket.has_dualstack_ipv6():
         server: _Server = make_server("::", port, app, _DualStackServer, _QuietHandler)
     else:

@@ -13,7 +13,7 @@ from __future__ import annotations
 import collections
 import time
 from bisect import bisect_left
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from functools import partial
 from math import nan
@@ -502,13 +502,18 @@ class NodeMetrics:
     # ---- HTTP server ----
 
     def serve(
-        self, host: str, port: int, tls: Access | None = None, console: Callable[[], bytes] | None = None
+        self,
+        host: str,
+        port: int,
+        tls: Access | None = None,
+        console: Callable[[], bytes] | None = None,
+        checks: Mapping[str, Callable[[], bool]] | None = None,
     ) -> int:
         """Serve the metrics in a background thread, over HTTPS if `tls` is given, and return the port.
 
-        Port 0 selects a free port. For `console`, see `start_http_server`. Raises OSError if the port is in use.
+        Port 0 selects a free port. Raises OSError if the port is in use. See also `start_http_server`.
         """
-        self._server = start_http_server(self.registry, host, port, tls, console)
+        self._server = start_http_server(self.registry, host, port, tls, console, checks)
         return int(self._server.server_port)
 
     def close(self) -> None:

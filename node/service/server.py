@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import math
+from concurrent.futures import Future
+from functools import partial
 from typing import Any
 
 from grpc_health.v1 import health, health_pb2, health_pb2_grpc
@@ -19,6 +21,10 @@ from raftstorage.proto import admin_pb2, admin_pb2_grpc, raft_pb2, raft_pb2_grpc
 STORAGE = storage_pb2.DESCRIPTOR.services_by_name["Storage"].full_name
 #: Health service name that is SERVING only on the leader, once it can accept commits.
 LEADER = "raftstorage.leader"
+#: The health service names, by their paths on the metrics port.
+HTTP_PATHS = {"/live": "", "/ready": STORAGE, "/leader": LEADER}
+#: An HTTP health check fails if the event loop does not answer it within this time.
+HTTP_CHECK_TIMEOUT_SECONDS = 1.0
 
 
 class GrpcServer:
@@ -31,6 +37,9 @@ class GrpcServer:
         self._security = security
         # The type stubs do not include `aio`.
         self._health = health.aio.HealthServicer()  # type: ignore[attr-defined]
+        self._loop = asyncio.get_running_loop()
+        #: The health checks by HTTP path. Call them from any thread except the event loop's.
+        self.http_checks = {path: partial(self._is_serving, service) for path, service in HTTP_PATHS.items()}
         self._changed = asyncio.Event()
         self._stopping = False
         self._caught_up = False
@@ -103,10 +112,24 @@ class GrpcServer:
             await self._set_health()
 
     async def _set_health(self) -> None:
-        alive = self._driver.running and not self._stopping
-        # A removed node receives no more updates.
-        ready = alive and self._caught_up and not self._driver.was_removed
-        leads = alive and self._driver.is_ready_leader
-        for service, serving in (("", alive), (STORAGE, ready), (LEADER, leads)):
-            status = health_pb2.HealthCheckResponse
-            await self._health.set(service, status.SERVING if serving else status.NOT_SERVING)
+        status = health_pb2.HealthCheckResponse
+        for service, is_serving in self._assess_health().items():
+            await self._health.set(service, status.SERVING if is_serving else status.NOT_SERVING)
+
+    def _is_serving(self, service: str) -> bool:
+        """Run a health check on the event loop, so that it fails while the loop is stalled."""
+        result: Future[bool] = Future()
+        try:
+            self._loop.call_soon_threadsafe(lambda: result.set_result(self._assess_health()[service]))
+            return result.result(HTTP_CHECK_TIMEOUT_SECONDS)
+        except (TimeoutError, RuntimeError):  # the loop is stalled or closed
+            return False
+
+    def _assess_health(self) -> dict[str, bool]:
+        is_alive = self._driver.running and not self._stopping
+        return {
+            "": is_alive,
+            # A removed node receives no more updates.
+            STORAGE: is_alive and self._caught_up and not self._driver.was_removed,
+            LEADER: is_alive and self._driver.is_ready_leader,
+        }

@@ -1,10 +1,12 @@
-"""The gRPC health services that Kubernetes probes: liveness, readiness and leadership."""
+"""The health checks, over gRPC and HTTP: liveness, readiness and leadership."""
 
 from __future__ import annotations
 
 import os
 import signal
 from collections.abc import Callable
+from contextlib import closing
+from http.client import HTTPConnection
 from pathlib import Path
 from typing import Any
 
@@ -14,8 +16,19 @@ from raftstorage.ops.admin import members
 from raftstorage.ops.local import LocalCluster
 
 from tests.e2e.cluster.helpers import fill_database, wait_for_log_compaction
+from tests.support.in_process import start_nodes
 from tests.support.membership import SECONDS, add_member, roles
 from tests.support.node_process import ALIVE, LEADER, STORAGE, OneNode, serving, wait_until_serving
+
+
+def check_over_http(address: str, method: str = "GET") -> list[int]:
+    """Return the statuses of the checks for liveness, readiness and leadership."""
+    statuses = []
+    for path in ("/live", "/ready", "/leader"):
+        with closing(HTTPConnection(address, timeout=SECONDS)) as connection:
+            connection.request(method, path)
+            statuses.append(connection.getresponse().status)
+    return statuses
 
 
 def test_ready_node_stays_ready_without_a_leader(cluster: LocalCluster) -> None:
@@ -24,12 +37,15 @@ def test_ready_node_stays_ready_without_a_leader(cluster: LocalCluster) -> None:
         wait_until_serving(cluster.address(i), STORAGE)
         assert serving(cluster.address(i), ALIVE)
         assert serving(cluster.address(i), LEADER) == (i == leader)
+        for method in ("GET", "HEAD", "OPTIONS"):
+            assert check_over_http(cluster.metrics_address(i), method) == [200, 200, 200 if i == leader else 503]
     for i in range(3):
         if i != leader:
             cluster.kill(i)
     wait_until_serving(cluster.address(leader), LEADER, ends=True)
     assert serving(cluster.address(leader), ALIVE), "Kubernetes would restart the node"
     assert serving(cluster.address(leader), STORAGE), "the node must still serve reads"
+    assert check_over_http(cluster.metrics_address(leader)) == [200, 200, 503]
 
 
 def test_restarted_node_is_alive_but_not_ready_until_there_is_a_leader(cluster: LocalCluster) -> None:
@@ -37,6 +53,7 @@ def test_restarted_node_is_alive_but_not_ready_until_there_is_a_leader(cluster: 
     cluster.start(0)
     assert serving(cluster.address(0), ALIVE)
     assert not serving(cluster.address(0), STORAGE), "a node that may have missed commits must not be ready"
+    assert check_over_http(cluster.metrics_address(0)) == [200, 503, 503]
     cluster.start_all()
     for i in range(3):
         wait_until_serving(cluster.address(i), STORAGE)
@@ -92,3 +109,17 @@ def test_a_cluster_of_one_is_ready(tmp_path: Path) -> None:
         wait_until_serving(node.address, STORAGE)
     finally:
         node.close()
+
+
+def test_a_stalled_event_loop_fails_all_http_checks(tmp_path: Path, wait_for: Any, monkeypatch: Any) -> None:
+    with start_nodes(tmp_path, 1, metrics="127.0.0.1:0") as nodes:
+        address = nodes.nodes[1].metrics_address
+        wait_for(lambda: check_over_http(address) == [200] * 3, "all checks to pass")
+
+        async def check_while_stalled() -> list[int]:
+            return check_over_http(address)  # blocks the node's loop
+
+        with monkeypatch.context() as patch:
+            patch.setattr("raftstorage.node.service.server.HTTP_CHECK_TIMEOUT_SECONDS", 0.05)
+            assert nodes.run(check_while_stalled()) == [503] * 3
+        wait_for(lambda: check_over_http(address) == [200] * 3, "all checks to pass again")

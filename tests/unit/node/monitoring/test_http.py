@@ -65,9 +65,10 @@ def test_only_a_browser_gets_the_console() -> None:
             ("/", "*/*"),
             ("/metrics", SCRAPER),
             ("/metrics", BROWSER),
-            ("/any", ""),
         ):
             assert get(path, accept)[1] in ("text/plain", "application/openmetrics-text"), (path, accept)
+        for path in ("/any", "/health", "/metrics/any", "/console"):
+            assert get(path)[0] == 404
         status, kind, page = get("/", BROWSER)
         assert (status, kind) == (200, "text/html")
         assert "<title>RaftStorage</title>" in page
