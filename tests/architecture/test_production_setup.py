@@ -11,7 +11,16 @@ from raftstorage.node.datadir.disk_space import default_reserve
 from raftstorage.node.upkeep.facts import estimate_restore_bytes
 from raftstorage.node.upkeep.runner import RESERVE_FACTOR
 
-from tests.campaigns.systemd.manual import ADMIN_SCRIPT, OPERATIONS, PLONE, PRODUCTION, ROOT, UNIT
+from tests.campaigns.systemd.manual import (
+    ADMIN_SCRIPT,
+    OPERATING_PLONE,
+    OPERATIONS,
+    PLONE,
+    PRODUCTION,
+    ROOT,
+    TRYING_PLONE,
+    UNIT,
+)
 from tests.support.manual import read_blocks, read_page
 from tests.support.sizing import GIB, compute_disk_bytes
 
@@ -44,7 +53,7 @@ def test_the_unit_requires_only_the_mounts_of_the_data_directory() -> None:
     assert re.findall(r"(?m)^RequiresMountsFor=(.*)", (ROOT / UNIT).read_text()) == [tomllib.loads(options)["dir"]]
 
 
-@pytest.mark.parametrize("page", [PRODUCTION, OPERATIONS, PLONE])
+@pytest.mark.parametrize("page", [PRODUCTION, OPERATIONS, PLONE, TRYING_PLONE, OPERATING_PLONE])
 def test_each_installation_has_constraints(page: str) -> None:
     installations = re.findall(r"pip install .*", read_page(page).replace("\\\n", ""))
     assert installations and [each for each in installations if " -c " not in each] == []

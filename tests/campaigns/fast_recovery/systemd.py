@@ -20,7 +20,7 @@ from tests.bench.old_site_source import Totals, prepare_site
 from tests.campaigns.systemd import procedures
 from tests.campaigns.systemd.local import LocalMachines, ZodbSite
 from tests.campaigns.systemd.machines import NODES, require
-from tests.campaigns.systemd.manual import OPERATIONS, PLONE
+from tests.campaigns.systemd.manual import OPERATING_PLONE, OPERATIONS
 from tests.support.manual import read_blocks
 
 MACHINES = range(1, 7)
@@ -84,7 +84,9 @@ def _deploy_old_site(site: ZodbSite, machines: LocalMachines, objects: int, node
     procedures.create_database(site)
     command = "raftstorage import old/Data.fs --blob-dir old/blobs --cluster $nodes/shop"
     machines.run_as_admin(f"{command} || [ $? = {EXIT_INCOMPLETE} ]")  # the old site has lost some blobs
-    options = procedures.choose_backup(machines, read_blocks(PLONE, "Back up and pack", "toml")[0] + node_options)
+    options = procedures.choose_backup(
+        machines, read_blocks(OPERATING_PLONE, "Back up and pack", "toml")[0] + node_options
+    )
     machines.save("node.toml", (machines.directory / "node.toml").read_text() + options)
     # A daily pack during the run would change the history that is compared.
     procedures.set_option(machines, "upkeep-time", time.strftime('"%H:%M"', time.gmtime(time.time() - 3600)))

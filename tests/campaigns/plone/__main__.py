@@ -7,7 +7,7 @@ point in time, is packed, and moves back. No request may fail, and after each st
 must be as it was last saved. The editors wait while the site is stopped, and during the restore, which would
 discard their saves.
 
-The origin `laptop` types the trial of docs/guide/plone.md instead, which must leave the project unchanged.
+The origin `laptop` types the trial of docs/guide/trying-plone.md instead, which must leave the project unchanged.
 
 Plone, PostgreSQL and uv must be installed. DIRECTORY must be new, and keeps the logs.
 """

@@ -14,13 +14,13 @@ from pathlib import Path
 
 from tests.campaigns.plone.editors import Editors
 from tests.campaigns.plone.site import DEFAULT_RETRIES, EXAMPLE, ROOT, TIMEOUT_SECONDS, Site, fetch_json
-from tests.campaigns.systemd.manual import PLONE
+from tests.campaigns.systemd.manual import OPERATING_PLONE, TRYING_PLONE
 from tests.support.manual import read_blocks
 from tests.support.polling import wait_for
 from tests.support.ports import find_consecutive_ports
 
-EMBEDDED, UP, ON_CLUSTER, END = read_blocks(PLONE, "Try it on your laptop")
-INSTALL_FOR_COPY = read_blocks(PLONE, "Copy production")[0]
+EMBEDDED, UP, ON_CLUSTER, END = read_blocks(TRYING_PLONE)
+INSTALL_FOR_COPY = read_blocks(OPERATING_PLONE, "Copy production")[0]
 #: Cookieplone's templates install robotframework-browser, which pins these exactly.
 PINS = "grpcio==1.81.0 protobuf==6.33.6"
 #: The paths are the defaults of cookiecutter-zope-instance.

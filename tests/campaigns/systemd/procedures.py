@@ -7,7 +7,16 @@ import re
 import time
 
 from tests.campaigns.systemd.machines import REPLICA, Machines, require
-from tests.campaigns.systemd.manual import ADMIN_SCRIPT, MOVING, OPERATIONS, PLONE, PRODUCTION, QUORUM_LOSS, ROOT
+from tests.campaigns.systemd.manual import (
+    ADMIN_SCRIPT,
+    MOVING,
+    OPERATING_PLONE,
+    OPERATIONS,
+    PLONE,
+    PRODUCTION,
+    QUORUM_LOSS,
+    ROOT,
+)
 from tests.campaigns.systemd.site import Site
 from tests.support.manual import read_blocks
 
@@ -98,7 +107,7 @@ def move_in(site: Site) -> None:
 def turn_on_upkeep(site: Site) -> None:
     """Turn on the backup and packs, and rehearse a restore."""
     machines = site.machines
-    (options,), (commands,) = (read_blocks(PLONE, "Back up and pack", each) for each in ("toml", "sh"))
+    (options,), (commands,) = (read_blocks(OPERATING_PLONE, "Back up and pack", each) for each in ("toml", "sh"))
     machines.save("node.toml", (machines.directory / "node.toml").read_text() + choose_backup(machines, options))
     with site.editing():
         output = machines.run_as_admin(commands)

@@ -27,13 +27,13 @@ from tests.bench.harness import run
 from tests.campaigns.plone.editors import Editors
 from tests.campaigns.plone.image import ENTRY_POINT
 from tests.campaigns.plone.site import DEFAULT_RETRIES, ROOT, Site
-from tests.campaigns.systemd.manual import PLONE
+from tests.campaigns.systemd.manual import OPERATING_PLONE
 from tests.support.manual import read_blocks
 from tests.unit.ops.backups.real_stores import seaweedfs
 
 FROM_HISTORY, FROM_BACKUP = read_blocks("operations/restore.md", "Recover a deleted Plone page or folder")
 PREVIEW, COMMIT = FROM_HISTORY.splitlines()
-_, TO_LAPTOP, TO_STAGING = read_blocks(PLONE, "Copy production")  # `laptop.py` types the installation
+_, TO_LAPTOP, TO_STAGING = read_blocks(OPERATING_PLONE, "Copy production")  # `laptop.py` types the installation
 STEPS = f"zconsole run instance/etc/zope.conf {Path(__file__).with_name('steps.py')}"
 BACK_UP = "raftstorage backup s3://backups/site --all"
 SAVES = 5

@@ -1,0 +1,68 @@
+"""The applications of docs/guide/python-service.md pass the page's test, and its outbox loses no job.
+
+`python -m tests.campaigns.service` runs them on a cluster, with PostgreSQL.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+import subprocess
+import sys
+import textwrap
+from pathlib import Path
+
+import pytest
+
+from tests.support.manual import DOCS, read_blocks
+
+pytestmark = pytest.mark.integration
+
+PAGE, OUTBOX = "guide/python-service.md", DOCS / "examples/outbox.py"
+FAILURE_TESTS = """
+
+import pytest
+from raftstorage.client import ClientDisconnected, ClientStorage, CommitOutcomeUnknown, ConflictError
+
+
+@pytest.mark.parametrize(
+    ("error", "expected"),
+    [(ConflictError(), 3), (ClientDisconnected("a mock"), 3), (CommitOutcomeUnknown("a mock"), 1)],
+)
+def test_a_failed_commit_is_retried_only_if_it_saved_nothing(raftstorage_uri, monkeypatch, error, expected):
+    attempts = []
+
+    def fail(storage, transaction):
+        attempts.append(transaction)
+        raise error
+
+    client = Client(shop.create_app(raftstorage_uri))
+    monkeypatch.setattr(ClientStorage, "tpc_vote", fail)
+    client.put_json("/orders/1", {"item": "tea"}, status=503)
+    assert len(attempts) == expected
+
+
+def test_a_failed_job_stays_queued(raftstorage_zodb):
+    outbox.run(raftstorage_zodb, outbox.place_order, "1", "tea")
+    with pytest.raises(ZeroDivisionError):
+        outbox.process_jobs(raftstorage_zodb, lambda jobs: 1 / 0)
+    assert [outbox.process_jobs(raftstorage_zodb, print) for _ in range(2)] == [1, 0]
+"""
+
+
+@pytest.mark.parametrize(("framework", "module"), [("Pyramid", "pyramid_zodbconn"), ("Flask", "flask")])
+def test_the_application_passes_its_tests(tmp_path: Path, framework: str, module: str) -> None:
+    pytest.importorskip(module)
+    shutil.copy(OUTBOX, tmp_path)
+    (tmp_path / "shop.py").write_text(*read_blocks(PAGE, framework, "python"))
+    (test,) = read_blocks(PAGE, "Test the service", "python")
+    (tmp_path / "test_shop.py").write_text(test + FAILURE_TESTS)
+    environment = {name: value for name, value in os.environ.items() if not name.startswith("PYTEST_")}
+    command = [sys.executable, "-m", "pytest", "-q", "-p", "no:hypothesispytest"]
+    done = subprocess.run(command, capture_output=True, text=True, cwd=tmp_path, env=environment)
+    assert "5 passed" in done.stdout and done.returncode == 0, done.stdout
+
+
+def test_the_page_quotes_the_example() -> None:
+    (excerpt,) = read_blocks(PAGE, "Send mail and write SQL through an outbox", "python")
+    assert textwrap.indent(excerpt, "    ") in OUTBOX.read_text()
