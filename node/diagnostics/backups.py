@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+import math
+from collections.abc import Iterable, Sequence
 
 from raftstorage.proto import admin_pb2 as pb
 from raftstorage.proto.site_role import has_unfenced_source
@@ -48,6 +49,27 @@ def is_usable_backup(subscriber: pb.Copy | Subscription, last_tid: bytes) -> boo
     """Return whether a subscriber is a backup from which the database can be restored."""
     is_site = subscriber.name.startswith(SITE_SUBSCRIBER_PREFIX)
     return has_state(subscriber, last_tid) and not subscriber.missing and not is_site
+
+
+def find_extra_backups(subscriptions: Sequence[Subscription], last_tid: bytes, now: float) -> set[str]:
+    """Return the names of the backups whose age, gaps and lack of test restores are no problem.
+
+    These are the single snapshots, and the rare backups that are on time, if an operator's backup runs more often
+    and works.
+    """
+    current = [each for each in subscriptions if is_usable_backup(each, last_tid) and _is_on_time(each, now)]
+    working = [each for each in current if not (each.missed or each.trial.problem or each.owner.scoped)]
+    shortest = min(map(_find_period, working), default=math.inf)
+    return {each.name for each in current if _find_period(each) > max(shortest, MAX_SUBSCRIBER_AGE_SECONDS)}
+
+
+def _find_period(subscription: Subscription) -> float:
+    """Return the seconds between a backup's runs. Without a declared interval, only a second run shows a job."""
+    return subscription.interval or (math.inf if subscription.is_first_run else MAX_SUBSCRIBER_AGE_SECONDS)
+
+
+def _is_on_time(subscription: Subscription, now: float) -> bool:
+    return now <= (find_deadline(subscription) or subscription.complete / 1000 + _find_period(subscription))
 
 
 def is_saved_by_job(subscribers: Iterable[Subscription], last_tid: bytes) -> bool:

@@ -69,6 +69,11 @@ class ContentionTracker:
         if len(self.unresolved) > MAX_UNRESOLVED:
             self.unresolved.popitem(last=False)
 
+    def record_culprit(self, transaction_id: bytes, oid: bytes, now: float) -> None:
+        """Count only `oid` for a rejected transaction, because its client has failed to merge that conflict."""
+        if transaction_id in self.unresolved:
+            self.record_conflict(transaction_id, [oid], now)
+
     def record_resolved(self, transaction_id: bytes) -> None:
         """Stop counting a transaction's earlier conflicts, because it can be committed after all."""
         bucket, oids = self.unresolved.pop(transaction_id, (None, []))

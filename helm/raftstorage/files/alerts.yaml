@@ -376,6 +376,7 @@ groups:
         expr: |
           min by (namespace, job, database, copy) (raftstorage_copy_age_seconds) > 1.5 * 86400
             unless max by (namespace, job, database, copy) (raftstorage_copy_overdue)
+            unless max by (namespace, job, database, copy) (raftstorage_copy_extra) == 1
         for: 1h
         labels: {severity: warning, feature: backup}
         annotations:
@@ -387,12 +388,14 @@ groups:
       - alert: RaftStorageCopyNotTried
         # Failed test restores trigger RaftStorageCopyNotRestored. A backup that was never tested has no test age.
         expr: |
-          min by (namespace, job, database, copy) (raftstorage_copy_trial_age_seconds) > 15 * 86400
-            or (
-              min by (namespace, job, database, copy) (raftstorage_copy_age_seconds)
-                and min by (namespace, job, database, copy) (raftstorage_copy_age_seconds offset 14d)
-                unless max by (namespace, job, database, copy) (raftstorage_copy_restored)
-            )
+          (
+            min by (namespace, job, database, copy) (raftstorage_copy_trial_age_seconds) > 15 * 86400
+              or (
+                min by (namespace, job, database, copy) (raftstorage_copy_age_seconds)
+                  and min by (namespace, job, database, copy) (raftstorage_copy_age_seconds offset 14d)
+                  unless max by (namespace, job, database, copy) (raftstorage_copy_restored)
+              )
+          ) unless max by (namespace, job, database, copy) (raftstorage_copy_extra) == 1
         for: 1h
         labels: {severity: warning, feature: backup}
         annotations:
@@ -400,7 +403,9 @@ groups:
           runbook: docs/operations/alerts.md#raftstoragecopynottried
 
       - alert: RaftStorageCopyIncomplete
-        expr: min by (namespace, job, database, copy) (raftstorage_copy_incomplete) == 1
+        expr: |
+          min by (namespace, job, database, copy) (raftstorage_copy_incomplete) == 1
+            unless max by (namespace, job, database, copy) (raftstorage_copy_extra) == 1
         for: 5m
         labels: {severity: warning, feature: backup}
         annotations:

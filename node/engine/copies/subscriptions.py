@@ -17,6 +17,7 @@ from raftstorage.node.engine.types import Z64, ApplyResult
 from raftstorage.proto import (
     BACKUP_STATUS_LEVEL,
     CONFIRMED_TIME_LEVEL,
+    FIRST_RUN_LEVEL,
     OTHER_DATABASES_LEVEL,
     PACK_MERGE_LEVEL,
     SUBSCRIBER_INTERVAL_LEVEL,
@@ -95,6 +96,8 @@ class Subscriptions:
                     subscription.interval = request.interval
                 if self._state.supports_level(OTHER_DATABASES_LEVEL):
                     subscription.is_unchosen = request.is_unchosen
+                if self._state.supports_level(FIRST_RUN_LEVEL):
+                    subscription.is_first_run = request.is_first_run
             case "missing" if self._state.supports_level(BACKUP_STATUS_LEVEL):
                 if existing is None:
                     return ApplyResult(index, rejection=f"there is no subscription named {request.name!r}")

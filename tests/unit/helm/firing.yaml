@@ -390,6 +390,7 @@ tests:
       - {series: 'raftstorage_copy_trial_age_seconds{job="objects", instance="a", copy="nightly"}', values: '1290000+300x60'}
       - {series: 'raftstorage_copy_incomplete{job="objects", instance="a", copy="nightly"}', values: '1x60'}
       - {series: 'raftstorage_copy_missing{job="objects", instance="a", copy="nightly"}', values: '1x60'}
+      - {series: 'raftstorage_copy_extra{job="objects", instance="a", copy="nightly"}', values: '0x60'}
       # The intact backup of another database must not hide a missing backup of the same name.
       - {series: 'raftstorage_copy_missing{job="objects", instance="a", copy="nightly", database="blog"}', values: '0x60'}
       - {series: 'raftstorage_copy_missing{job="objects", instance="a", copy="nightly", database="shop"}', values: '1x60'}
@@ -703,3 +704,15 @@ tests:
             exp_annotations:
               summary: "The job pack of objects/shop is held back: wrong_period."
               runbook: docs/operations/alerts.md#raftstoragejobheldback
+
+  - name: an extra backup is old, has a gap, and has had no test restore
+    interval: 1m
+    input_series:
+      - {series: 'raftstorage_copy_extra{job="objects", instance="a", copy="snapshot"}', values: '1x130'}
+      - {series: 'raftstorage_copy_age_seconds{job="objects", instance="a", copy="snapshot"}', values: '4000000x130'}
+      - {series: 'raftstorage_copy_trial_age_seconds{job="objects", instance="a", copy="snapshot"}', values: '4000000x130'}
+      - {series: 'raftstorage_copy_incomplete{job="objects", instance="a", copy="snapshot"}', values: '1x130'}
+    alert_rule_test:
+      - {alertname: RaftStorageCopyOld, eval_time: 125m, exp_alerts: []}
+      - {alertname: RaftStorageCopyNotTried, eval_time: 125m, exp_alerts: []}
+      - {alertname: RaftStorageCopyIncomplete, eval_time: 125m, exp_alerts: []}
