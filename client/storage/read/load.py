@@ -149,7 +149,7 @@ class Loader:
         Raises POSKeyError if the object does not exist, and RequestRefused if a pack has removed the revision.
         """
         last = self.cluster.invalidations.last
-        as_of = last if before == Z64 else _preceding(before)
+        as_of = last if before == Z64 else self.read_ahead.choose_as_of(_preceding(before))
         try:
             return self.cluster.load(
                 oid, before, as_of, self.cache.unchanged_since, siblings, rollback_count

@@ -361,17 +361,22 @@ def test_invalidation_that_overtakes_a_batch_wins(filled: Any, open_db: Callable
     assert numbers(values) == [1000 + number for number in range(VALUES)]
 
 
-def test_historical_snapshot_is_scanned_as_efficiently(filled: Any, open_db: Callable[..., ZODB.DB]) -> None:
+@pytest.mark.parametrize("step", [1, 2, VALUES])
+def test_historical_snapshot_is_scanned_as_efficiently(
+    filled: Any, open_db: Callable[..., ZODB.DB], step: int
+) -> None:
     db = open_db()
     then = db.lastTransaction()
     with db.transaction() as connection:
-        for value in connection.root()["list"]:
+        for value in list(connection.root()["list"])[::step]:
             value.number = -1
     db = open_db()
     connection = db.open(transaction.TransactionManager(), at=then)
     assert numbers(connection.root()["list"]) == list(range(VALUES))
     connection.close()
     assert served(filled)["load_before"] < VALUES / 8
+    with db.transaction() as connection:
+        assert numbers(connection.root()["list"]) == [number if number % step else -1 for number in range(VALUES)]
 
 
 @pytest.mark.parametrize("wrong", [-1, 2.5, "many", None])
