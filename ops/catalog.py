@@ -85,7 +85,7 @@ EXAMPLES: dict[str, tuple[str, ...]] = {
     "verify": ("verify db1:7441 --references", "verify db1:7441 --all"),
     "shell": ("shell embedded:./data", "shell db1:7441 --read-only -c 'print(list(root))'"),
     "browse": ("browse embedded:./data", "browse 'backup:./backup?at=2026-11-25'"),
-    "log": ("log db1:7441 --since 1h", "log db1:7441 --user alice --follow"),
+    "log": ("log db1:7441 --since 1h", "log db1:7441 --user alice --description /edit --follow"),
     "show": (
         "show 0x1f --cluster db1:7441",
         "show 0x1f --cluster db1:7441 --at '2 days ago'",

@@ -10,7 +10,8 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Any, NamedTuple
 
-from raftstorage.ops.browser.btrees import MAX_COUNTED_LEAVES, children_of, extract_contents, is_collection
+from raftstorage.ops.browser.btrees import children_of, extract_contents, is_collection
+from raftstorage.ops.browser.changes import TOO_LARGE, UNREADABLE, list_nodes, list_written_nodes
 from raftstorage.ops.browser.diff import Change, diff_records, diff_value
 from raftstorage.ops.browser.keys import find_tree_value, find_value
 from raftstorage.ops.browser.snapshot import Snapshot, references_in
@@ -77,9 +78,9 @@ def read_state(source: Source, location: Location, at: bytes) -> State:
         value = _find_nested_value(view, found, location.element_path)
         return State([found, *view.loaded_nodes], value)
     if not is_collection(found.record):
-        nodes = _list_nodes(view, children_of(found.record.state))
+        nodes = list_nodes(view, children_of(found.record.state))
     else:
-        nodes = _list_nodes(view, references_in(get_attribute(found.record.state, "_members")))
+        nodes = list_nodes(view, references_in(get_attribute(found.record.state, "_members")))
     return State([found, *(nodes or ())], is_complete=nodes is not None)
 
 
@@ -91,19 +92,6 @@ def _find_nested_value(view: Snapshot, found: Revision, tokens: Sequence[str]) -
     for token in tokens[1:]:
         value = find_value(get_elements(value) or (), token)
     return value
-
-
-def _list_nodes(view: Snapshot, references: Sequence[Reference]) -> list[Revision] | None:
-    """Return the referenced nodes of a BTree and all nodes below them, or None if there are too many."""
-    nodes: list[Revision] = []
-    while references:
-        if len(nodes) + len(references) > MAX_COUNTED_LEAVES:
-            return None
-        view.source.prefetch(references, view.at)
-        level = [view.load_node(each) for each in references]
-        nodes += level
-        references = [child for node in level for child in children_of(node.record.state)]
-    return nodes
 
 
 # ---- one transaction ---------------------------------------------------------------------------------------
@@ -119,7 +107,7 @@ def compare(source: Source, location: Location, transaction: Any, written: Seque
     before, after = Snapshot(source, previous_tid(transaction.tid)), Snapshot(source, transaction.tid)
     old, new = (read_state(source, location, view.at) for view in (before, after))
     if problem := next((each.record.problem for each in (*old.records, *new.records) if each.record.problem), ""):
-        return Difference(note=f"The changes are unknown, because a revision is unreadable: {problem}")
+        return Difference(note=f"{UNREADABLE}: {problem}")
     try:
         if location.element_path:
             return Difference(diff_value(old.value, new.value))
@@ -129,7 +117,7 @@ def compare(source: Source, location: Location, transaction: Any, written: Seque
             return Difference(note=_describe_blob(source, old, new), is_new=not old.records)
         return _compare_objects(before, old, after, new, written)
     except ComparisonTooLarge:
-        return Difference(note="The changes are too large to compare.")
+        return Difference(note=TOO_LARGE)
 
 
 def _describe_blob(source: Source, old: State, new: State) -> str:
@@ -147,7 +135,7 @@ def _compare_objects(
         unchanged = {(each.oid, each.serial) for each in old.records} & {(e.oid, e.serial) for e in new.records}
         olds, news = ([e for e in state.records if (e.oid, e.serial) not in unchanged] for state in (old, new))
     else:
-        olds, news = _list_written_nodes(before, after, written or [owner.oid])
+        olds, news, _ = list_written_nodes(before, after, written or [owner.oid])
     if is_collection(owner.record):  # its own record holds only the declaration
         olds, news = ([each for each in nodes if each.oid != owner.oid] for nodes in (olds, news))
     changes = diff_records([each.record for each in olds], [each.record for each in news])
@@ -155,16 +143,6 @@ def _compare_objects(
         key = get_attribute(owner.record.state, "_key")
         changes = [_name_member(change, before, after, key) for change in changes]
     return Difference(changes, "" if is_complete else MOVED_KEYS, is_new=not old.records)
-
-
-def _list_written_nodes(
-    before: Snapshot, after: Snapshot, oids: Sequence[bytes]
-) -> tuple[list[Revision], list[Revision]]:
-    """Return the old and new revisions of some nodes of a BTree. The old include the nodes that were unlinked."""
-    olds, news = ([found for oid in oids if (found := view.find(oid))] for view in (before, after))
-    kept = {child.oid for node in news for child in children_of(node.record.state)} | {oid.hex() for oid in oids}
-    unlinked = [child for node in olds for child in children_of(node.record.state) if child.oid not in kept]
-    return olds + (_list_nodes(before, unlinked) or []), news
 
 
 def _name_member(change: Change, before: Snapshot, after: Snapshot, key: Any) -> Change:

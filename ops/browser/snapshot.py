@@ -20,7 +20,7 @@ from raftstorage.ops.browser.btrees import (
     is_tree,
 )
 from raftstorage.ops.browser.render import ValueRenderer
-from raftstorage.ops.browser.source import NotFound, Revision, Source
+from raftstorage.ops.browser.source import NotFound, RecordReader, Revision, Source
 from raftstorage.ops.browser.urls import Location, location_url, object_location
 from raftstorage.ops.browser.values import (
     find_path,
@@ -44,26 +44,12 @@ _MAX_SUMMARY_LEAVES = 5
 MAX_SUMMARIZED_BYTES = 100_000
 
 
-class Snapshot:
+class Snapshot(RecordReader):
     """The database as of transaction `at`. `loaded_nodes` lists the nodes that its trees have loaded."""
 
     def __init__(self, source: Source, at: bytes) -> None:
-        self.source, self.at = source, at
+        super().__init__(source, at)
         self.loaded_nodes: list[Revision] = []
-
-    def find(self, oid: bytes | str) -> Revision | None:
-        """Return an object's revision, or None if it does not exist. `oid` may also be a hex string."""
-        return self.source.find(bytes.fromhex(oid) if isinstance(oid, str) else oid, self.at)
-
-    def load_node(self, reference: Reference) -> Revision:
-        """Return a node of a BTree. Raises NotFound if it is missing or unreadable, since it may hold any keys."""
-        node = self.find(reference.oid)
-        if node is None:
-            self.source.require_state(self.at)
-        if node is None or node.record.problem:
-            problem = "does not exist" if node is None else "is unreadable"
-            raise NotFound(f"Not available: the BTree's node 0x{int(reference.oid, 16):x} {problem}.")
-        return node
 
     def tree(self, found: Revision) -> Tree | None:
         """Return the object as a `Tree`, or None if it is not a BTree."""

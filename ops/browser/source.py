@@ -194,6 +194,27 @@ class Source:
         return found, list(islice(records, first, first + count))
 
 
+class RecordReader:
+    """Reads the records as of transaction `at`."""
+
+    def __init__(self, source: Source, at: bytes) -> None:
+        self.source, self.at = source, at
+
+    def find(self, oid: bytes | str) -> Revision | None:
+        """Return an object's revision, or None if it does not exist. `oid` may also be a hex string."""
+        return self.source.find(bytes.fromhex(oid) if isinstance(oid, str) else oid, self.at)
+
+    def load_node(self, reference: Reference) -> Revision:
+        """Return a node of a BTree. Raises NotFound if it is missing or unreadable, since it may hold any keys."""
+        node = self.find(reference.oid)
+        if node is None:
+            self.source.require_state(self.at)
+        if node is None or node.record.problem:
+            problem = "does not exist" if node is None else "is unreadable"
+            raise NotFound(f"Not available: the BTree's node 0x{int(reference.oid, 16):x} {problem}.")
+        return node
+
+
 def _is_member_node(data: bytes) -> bool:
     return summarize(data).class_name.endswith((".Members", ".MemberLeaf"))
 

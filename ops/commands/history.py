@@ -36,6 +36,9 @@ def log(
         ),
     ] = 20,
     user: Annotated[str, typer.Option(help="Show only transactions whose user name contains this text.")] = "",
+    description: Annotated[
+        str, typer.Option(help="Show only transactions whose description contains this text.")
+    ] = "",
     since: Annotated[str, time_option(f"Show transactions from this time on: {TIME_FORMAT_HELP}.")] = "",
     until: Annotated[str, time_option("Show transactions up to this time, in the same format as --since.")] = "",
     oid: Annotated[str, typer.Option(help="Show only transactions that changed this object.")] = "",
@@ -60,7 +63,7 @@ def log(
 
         first = resolve_point(storage, since, accepts_now=False) if since else Z64
         last = resolve_point(storage, until) if until else MAX_TID
-        criteria = module.TransactionFilter(user, first, last, only)
+        criteria = module.TransactionFilter(user, first, last, only, description)
         follower = module.LogFollower(storage) if follow else None
         found = module.latest_transactions(storage, criteria, count or None)
         if follower is not None:
@@ -103,9 +106,10 @@ def show(
     addresses: DatabaseOption = DEFAULT_ADDRESSES,
     wait_timeout: ClusterTimeout = 10.0,
 ) -> None:
-    """Show an object (class, references, sizes, history), a transaction and its records, or what takes the space.
+    """Show an object (class, references, sizes, history), what a transaction has changed, or what takes the space.
 
-    No application classes are imported.
+    A change is printed as `.price 191 → 1`. With --json, `old` and `new` are texts in Python syntax, or null for
+    an absent value. No application classes are imported.
     """
     if sizes:
         if name or at:
@@ -122,6 +126,10 @@ def show(
 
         moment = resolve_point(storage, at) if at else None
         found = module.describe(storage, name, at=moment, revisions=revisions)
+        if "records" in found:
+            from raftstorage.ops.browser.changes import add_changes
+
+            add_changes(storage, found)
         if as_json:
             print_json(found)
         else:

@@ -15,6 +15,9 @@ from raftstorage.proto.tids import AFTER_ALL_TIDS, format_tid_time, next_tid, pa
 from raftstorage.proto.util.text import format_count
 from ZODB.POSException import POSKeyError
 
+#: The text output has at most this many changes of one object.
+MAX_PRINTED_CHANGES = 30
+
 
 def describe(storage: ClientStorage, name: str, *, at: bytes | None = None, revisions: int = 20) -> dict[str, Any]:
     """Describe the transaction with the tid `name` or, if there is none, the object with that oid.
@@ -137,11 +140,13 @@ def _format_transaction(found: dict[str, Any]) -> Iterator[str]:
         if found[name]:
             yield f"{name}: {one_line(str(found[name]))}"
     if found["status"] == "p":
-        yield "packed: it may have written more records than these"
+        yield "packed: it may have written more records than these, and its changes are unknown"
     rows = []
     for each in found["records"]:
         notes = [
             *([format_count(each["references"], "reference")] if each.get("references") else []),
+            *(["new"] if each.get("new") else []),
+            *([f"part of {each['part_of']}"] if "part_of" in each else []),
             *(["deleted"] if each.get("deleted") else []),
             *([f"as of {each['same_as']}"] if "same_as" in each else []),
             *([f"blob of {format_count(each['blob_size'], 'byte')}"] if "blob_size" in each else []),
@@ -149,7 +154,25 @@ def _format_transaction(found: dict[str, Any]) -> Iterator[str]:
         ]
         size = f"{each['size']:,} bytes" if "size" in each else ""
         rows.append((each["oid"], size, each.get("class", ""), ", ".join(notes)))
-    yield from _align_columns(rows)
+    for line, record in zip(_align_columns(rows), found["records"], strict=True):
+        yield line
+        yield from _format_changes(record)
+
+
+def _format_changes(record: dict[str, Any]) -> Iterator[str]:
+    changes = record.get("changes", [])
+    for each in changes[:MAX_PRINTED_CHANGES]:
+        if each["old"] is None:
+            words = each["path"], "added:", each["new"]
+        elif each["new"] is None:
+            words = each["path"], "removed:", each["old"]
+        else:
+            words = each["path"], f"{each['old']} →", each["new"]
+        yield "    " + " ".join(filter(None, words))
+    if len(changes) > MAX_PRINTED_CHANGES:
+        yield f"    and {len(changes) - MAX_PRINTED_CHANGES:,} more, which --json lists"
+    if "note" in record:
+        yield f"    {record['note']}"
 
 
 def _format_object(found: dict[str, Any]) -> Iterator[str]:

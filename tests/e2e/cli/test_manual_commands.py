@@ -124,7 +124,7 @@ def test_restore_to_a_point_in_time(
 
     def change(blob: bytes, **values: Any) -> datetime:
         """Commit the values, and return the time after the commit."""
-        with db.transaction() as connection:
+        with db.transaction("POST /reprice") as connection:
             connection.root().update(values, blob=Blob(blob))
         return datetime.now(UTC)
 
@@ -143,11 +143,12 @@ def test_restore_to_a_point_in_time(
     def reports(**values: int) -> PersistentMapping:
         return PersistentMapping({"2026": PersistentMapping(values)})
 
-    copy, read_backup = read_blocks("operations/restore.md", language="python")
+    _repair, copy, read_backup = read_blocks("operations/restore.md", language="python")
     without_plone = [block for block in read_blocks("operations/restore.md") if not block.startswith("zconsole")]
-    in_place, everything, folder, out_of_backup, whole_database, *_ = without_plone
+    in_place, everything, find, folder, out_of_backup, whole_database, *_ = without_plone
     good = change(b"one", reports=reports(a=1), other=1)
     change(b"two", reports=reports(), other=2)
+    assert "['other'] 1 → 2" in sh(f"nodes={address}\n{localize(find, good)}", tmp_path)
     sh(localize(folder, good), tmp_path)
     assert state() == ({"a": 1}, 2, b"two")
     (tmp_path / "beside.py").write_text(localize(copy, good))
