@@ -31,7 +31,6 @@ def render() -> list[str]:
         for name, default, text in _keyword_arguments(client.ClientStorage)
         for key in [name.replace("_", "-")]
     ]
-    database_rows = [(code(name), default, text) for name, default, text in _keyword_arguments(client.open)]
     address_rows = [(code(key), text) for key, text in keys.items() if key.replace("-", "_") not in OPTIONS]
     ssl_rows = [(code(key), text) for key, text in _read_keys("client/ssl/component.xml").items()]
     return [
@@ -39,9 +38,7 @@ def render() -> list[str]:
         INTRODUCTION,
         "## Storage options",
         table(("Argument", "URI parameter", "ZConfig key", "Default", "Description"), storage_rows),
-        "## Database options",
-        "`raftstorage.client.open` also accepts these arguments.",
-        table(("Argument", "Default", "Description"), database_rows),
+        "`raftstorage.client.open` also accepts [database options](python-api.md#open).",
         "## Other ZConfig keys",
         table(("Key", "Description"), address_rows),
         "After `%import raftstorage.client.ssl`, an `<ssl>` section with these keys can replace `tls`:",
