@@ -29,13 +29,13 @@ ORDERS_BETWEEN_FAULTS = 100
 
 
 def kill_leader(deployment: Deployment, *, after_outage: bool) -> None:
-    """Kill the leader together with the server and an outbox worker, or alone after an outage.
+    """Kill the leader together with the server and the outbox workers, or alone after an outage.
 
     In the outage, the followers are frozen, so the outcome of each commit that the leader has received is unknown.
     """
     cluster = deployment.cluster
-    leader = cluster.leader(timeout=60)
     if after_outage:
+        leader = cluster.leader(timeout=60)
         followers = [i for i in cluster.members if i != leader]
         for i in followers:
             cluster.pause(i)
@@ -44,10 +44,9 @@ def kill_leader(deployment: Deployment, *, after_outage: bool) -> None:
         for i in followers:
             cluster.resume(i)
     else:
-        cluster.kill(leader)
-        deployment.kill_and_restart_application()
+        deployment.kill_leader_and_application()
     cluster.leader(timeout=60)
-    cluster.start(leader)
+    cluster.start_all()
 
 
 def run_faults(deployment: Deployment, customers: Customers, faults: list[str]) -> None:

@@ -12,10 +12,11 @@ import signal
 import subprocess
 import sys
 import urllib.request
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from pathlib import Path
 from typing import Self
 
+import psycopg2
 from raftstorage.ops.local import LocalCluster
 
 from tests.support.manual import DOCS, read_blocks
@@ -101,11 +102,23 @@ class Deployment:
         for number in range(OUTBOX_WORKERS):
             self._start_program(f"worker-{number}", self._worker)
 
-    def kill_and_restart_application(self) -> None:
-        """Send SIGKILL to the server and the workers, and start them again."""
+    def kill_leader_and_application(self) -> None:
+        """Send SIGKILL to the leader, the server and the workers. Then start the server and the workers again.
+
+        A lock on the ledger first stops each worker in the middle of a batch, where a crash could lose jobs.
+        """
         self.check_programs()
-        for process, _script in self._programs.values():
-            self._kill(process)
+        with closing(psycopg2.connect(self._environment["LEDGER_DSN"])) as sql, sql.cursor() as cursor:
+
+            def count_waiting_workers() -> int:
+                cursor.execute("SELECT count(*) FROM pg_locks WHERE NOT granted")
+                return cursor.fetchone()[0]
+
+            cursor.execute("LOCK TABLE ledger")
+            wait_for(lambda: count_waiting_workers() == OUTBOX_WORKERS, "the workers' inserts", 60)
+            self.cluster.kill(self.cluster.leader(timeout=60))
+            for process, _script in self._programs.values():
+                self._kill(process)
         self.cluster.leader(timeout=60)
         for name, (_process, script) in self._programs.items():
             self._start_program(name, script)
