@@ -7,6 +7,7 @@ from the repository, so that it runs in the environment of any release.
 
 from __future__ import annotations
 
+import gc
 import json
 import random
 import resource
@@ -644,6 +645,7 @@ def main(system: str, address: str, directory: str, objects: str, seed: str) -> 
             random.seed(seed + name)
             steps = OPERATIONS[name].run(client)
             next(steps)
+            gc.collect()  # the garbage of earlier operations
             print("prepared", flush=True)
             sys.stdin.readline()  # the driver reads the servers' CPU time
             before = read_clocks()
