@@ -94,7 +94,7 @@ class RevisionStore:
     def last_pack_tid(self) -> bytes:
         return self.last_pack
 
-    def iter_transaction(self, tid: bytes) -> Iterator[pb.CommittedTransaction]:
+    def iter_transaction(self, tid: bytes, *, only_oids: bool = False) -> Iterator[pb.CommittedTransaction]:
         if (found := self.transactions.get(tid)) is not None:
             yield found.to_message()
 

@@ -57,7 +57,8 @@ class TreeOrderCheck:
                 )
 
     def _is_tree(self, oid: bytes) -> bool:
-        named = record_class(self._decode(self._pending[oid].data))
+        data = self._pending[oid].data
+        named = record_class(self._decode(data)) if data else None
         return named is not None and _is_tree_class(self._find_class(named.module, named.name))
 
     def _hides_key(self, oid: bytes) -> bool:

@@ -9,7 +9,7 @@ import binascii
 import contextlib
 from base64 import decodebytes, encodebytes
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, MutableMapping, Sequence
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol, TypeAlias, TypeVar
 
 from persistent.TimeStamp import TimeStamp
 from raftstorage.client.cluster import Call, Cluster
@@ -25,7 +25,7 @@ from raftstorage.proto.tids import next_tid
 
 #: Maximum number of transaction headers per request.
 PAGE_SIZE = 1000
-#: An undo holds about this many bytes of earlier revisions at a time, and spools its records beyond this size.
+#: An undo holds about this many bytes of revisions in a batch, and spools its records beyond this size.
 MAX_BUFFERED_BYTES = 4 << 20
 Description = dict[str, Any]
 
@@ -43,13 +43,17 @@ class _CurrentState(NamedTuple):
     blob: bytes | None = None  # for a pending change: the tid whose blob it reuses, if any
 
 
+_HasData: TypeAlias = ObjectRevision | _CurrentState
+_Item = TypeVar("_Item", bound=_HasData)
+
+
 class UndoReader(Protocol):
     """The reads that an undo needs. Implemented by `SnapshotReader`."""
 
     @property
     def end(self) -> bytes: ...
     def last_pack_tid(self) -> bytes: ...
-    def iter_transaction(self, tid: bytes) -> Iterator[pb.CommittedTransaction]: ...
+    def iter_transaction(self, tid: bytes, *, only_oids: bool = False) -> Iterator[pb.CommittedTransaction]: ...
     def iter_before(self, oids: Iterable[bytes], tid: bytes) -> Iterator[tuple[bytes, ObjectRevision]]: ...
     def blob_info(self, oid: bytes, serial: bytes) -> tuple[int, int] | None: ...
 
@@ -108,40 +112,45 @@ class Undo:
             if isinstance(self._records, SpooledRecords):
                 self._records.close()
 
-    def _iter_undone_pages(self) -> Iterator[Sequence[pb.StoredRecord]]:
+    def _iter_undone_pages(self) -> Iterator[list[bytes]]:
+        """Yield the oids of the undone transaction."""
         is_found = False
-        for page in self._reader.iter_transaction(self._tid):
+        for page in self._reader.iter_transaction(self._tid, only_oids=True):
             if not is_found and page.status not in (b"", b" "):
                 self._raise_if_packed("non-undoable transaction")
                 raise POSException.UndoError("non-undoable transaction")
             is_found = True
-            yield page.records
+            yield [record.oid for record in page.records]
         if not is_found:
             self._raise_if_packed("Invalid transaction id")
             raise POSException.UndoError("Invalid transaction id")
 
-    def _add_page(self, page: Sequence[pb.StoredRecord]) -> None:
-        """Undo the records of one page, in batches, because their earlier revisions may be much larger."""
-        undone = {record.oid: record for record in page}
-        self._oids.extend(undone)
-        batch: dict[bytes, ObjectRevision] = {}
-        batch_bytes = 0
-        for oid, earlier in self._reader.iter_before(undone, self._tid):
-            if not self._leave(undone[oid].data or earlier.data or b""):
-                batch[oid] = earlier
-                batch_bytes += len(earlier.data or b"")
-            if batch_bytes > MAX_BUFFERED_BYTES:
-                self._add_batch(undone, batch)
-                batch = {}
-                batch_bytes = 0
-        self._add_batch(undone, batch)
+    def _add_page(self, oids: Sequence[bytes]) -> None:
+        """Undo the records of one page, in batches, because each revision of an object may be large."""
+        self._oids.extend(oids)
+        for states in _batch_by_size(self._iter_current_states(oids)):
+            for undone in _batch_by_size(self._iter_undone(states)):
+                self._add_batch(undone, states)
 
-    def _add_batch(self, undone: Mapping[bytes, pb.StoredRecord], earlier: Mapping[bytes, ObjectRevision]) -> None:
-        for oid, state in self._iter_current_states(earlier.keys()):
+    def _add_batch(self, undone: Mapping[bytes, _HasData], states: Mapping[bytes, _CurrentState]) -> None:
+        for oid, earlier in self._reader.iter_before(undone, self._tid):
+            was = undone[oid].data
+            if self._leave(was or earlier.data or b""):
+                continue
             try:
-                self._add_record(self._build_record(undone[oid], earlier[oid], state))
+                self._add_record(self._build_record(oid, was, earlier, states[oid]))
             except POSException.UndoError as error:
                 self._failures[oid] = _without_frames(error)
+
+    def _iter_undone(self, states: Mapping[bytes, _CurrentState]) -> Iterator[tuple[bytes, _HasData]]:
+        """Yield the revisions that the undone transaction wrote. Most are still current, and need no request."""
+        yield from (item for item in states.items() if item[1].tid == self._tid)
+        changed = [oid for oid, state in states.items() if state.tid != self._tid]
+        for oid, found in self._reader.iter_before(changed, next_tid(self._tid)):
+            if found.serial != self._tid:
+                self._raise_if_packed("non-undoable transaction")
+                raise POSException.UndoError("_loadBack() failed", oid)
+            yield oid, found
 
     def _iter_current_states(self, oids: Collection[bytes]) -> Iterator[tuple[bytes, _CurrentState]]:
         committed = [oid for oid in oids if oid not in self._pending]
@@ -167,9 +176,10 @@ class Undo:
         if self._tid <= (packed := self._reader.last_pack_tid()):
             raise POSException.UndoError(f"{what}: a pack has removed the history up to {packed.hex()}")
 
-    def _build_record(self, undone: pb.StoredRecord, earlier: ObjectRevision, state: _CurrentState) -> Record:
-        oid = undone.oid
-        was = None if undone.no_data else undone.data
+    def _build_record(
+        self, oid: bytes, was: bytes | None, earlier: ObjectRevision, state: _CurrentState
+    ) -> Record:
+        """Return the record that undoes the change from `earlier` to the data `was`."""
         same = state.tid == self._tid or (
             was is not None and state.data == was and self._has_same_blob(oid, was, state)
         )
@@ -230,6 +240,20 @@ class Undo:
             return True
         whose = state.tid or state.blob
         return self._reader.blob_info(oid, self._tid) == (self._reader.blob_info(oid, whose) if whose else None)
+
+
+def _batch_by_size(items: Iterable[tuple[bytes, _Item]]) -> Iterator[dict[bytes, _Item]]:
+    """Yield the items by oid, in batches of about MAX_BUFFERED_BYTES."""
+    batch: dict[bytes, _Item] = {}
+    size = 0
+    for oid, item in items:
+        batch[oid] = item
+        size += len(item.data or b"")
+        if size > MAX_BUFFERED_BYTES:
+            yield batch
+            batch, size = {}, 0
+    if batch:
+        yield batch
 
 
 def _without_frames(error: Exception) -> Exception:
