@@ -43,7 +43,8 @@ class LocalReader:
         self.count += len(oids)
         try:
             self._active_readers.append(None)
-            return {} if self._closed else self._engine.reader.try_load_many(oids, tid)
+            found = {} if self._closed else self._engine.reader.try_load_many(oids, tid)
+            return {oid: (data, serial) for oid, (data, serial, _) in found.items() if serial}
         except EngineError:
             return {}
         finally:

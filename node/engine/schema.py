@@ -101,6 +101,7 @@ _STATE_6 = struct.Struct(">IQQ8sQQQQ")
 _STATE_1 = struct.Struct(">IQ8sQQ")
 _RECORD_PREFIX = struct.Struct(">B8s")
 _FRAGMENT = struct.Struct(">Q")
+_STAGED_PREFIX = struct.Struct(">B8sQ")
 _CHUNK_INFO = struct.Struct(">QI")
 _PAGED = struct.Struct(">BQIQ")
 _BLOB = struct.Struct(">16sQQI?")
@@ -110,8 +111,8 @@ _DEDICATED_FILE = struct.Struct(">16sQI")
 #: The prefix of most records: no flags, and no `data_tid` that points to an earlier revision.
 _NEW_DATA_PREFIX = bytes(9)
 _NO_DATA, _STAGED, _CHUNKED, _HAS_BLOB = 1, 2, 4, 8
-#: Offset of the data in a record that was written by a fragment.
-_STAGED_DATA_OFFSET = _RECORD_PREFIX.size + _FRAGMENT.size
+#: The offset of the data in a *plain* record, by its flags. Such a record has inline data, and no blob.
+_PLAIN_DATA_OFFSETS = {0: _RECORD_PREFIX.size, _STAGED: _STAGED_PREFIX.size}
 
 
 def seal(value: bytes) -> bytes:
@@ -283,40 +284,41 @@ class RecordHeader(NamedTuple):
         )
 
 
-def seal_record(data: bytes, data_tid: bytes) -> bytes:
-    """Encode an unfragmented record with inline data. This is a fast path for `RecordHeader.sealed`."""
-    return seal(b"\0" + (data_tid or Z64) + data)
+def seal_record(data: bytes, data_tid: bytes, first_fragment: int, no_data: bool) -> bytes:
+    """Encode a record without chunks or a blob. This is a fast path for `RecordHeader.sealed`."""
+    flags = _NO_DATA if no_data else 0
+    if first_fragment:
+        return seal(_STAGED_PREFIX.pack(flags | _STAGED, data_tid, first_fragment) + data)
+    return seal(_RECORD_PREFIX.pack(flags, data_tid) + data)
 
 
 def read_inline_data(key: bytes, sealed: bytes) -> bytes | None:
-    """Return the data of a record that has inline data and no blob, which is the common case.
+    """Return the data of a plain record, which is the common case.
 
     Returns None for any other record; use `read_record_header` then.
     """
     value = unseal("records", key, sealed)
-    if value[0] == 0:
-        return value[_RECORD_PREFIX.size :]
-    return value[_STAGED_DATA_OFFSET:] if value[0] == _STAGED else None
-
-
-def is_plain(value: bytes) -> bool:
-    """Return whether an unsealed record is unfragmented, has inline data and has no blob."""
-    return value[0] == 0
-
-
-def plain_size(value: bytes) -> int:
-    """Return the data size in bytes of an unsealed record for which `is_plain` is true."""
-    return len(value) - _RECORD_PREFIX.size
+    offset = _PLAIN_DATA_OFFSETS.get(value[0])
+    return None if offset is None else value[offset:]
 
 
 def read_new_data(key: bytes, sealed: bytes) -> bytes | None:
-    """Return the data of a plain record (see `is_plain`) that has no `data_tid`, or None for any other record."""
+    """Return the data of an unfragmented plain record that has no `data_tid`, or None for any other record."""
     value = unseal("records", key, sealed)
     return value[_RECORD_PREFIX.size :] if value.startswith(_NEW_DATA_PREFIX) else None
 
 
 def read_record_header(key: bytes, sealed: bytes) -> RecordHeader:
-    value = unseal("records", key, sealed)
+    return decode_record_header(unseal("records", key, sealed))
+
+
+def find_plain_size(value: bytes) -> int | None:
+    """Return the data size in bytes of an unsealed plain record, or None for any other record."""
+    offset = _PLAIN_DATA_OFFSETS.get(value[0])
+    return None if offset is None else len(value) - offset
+
+
+def decode_record_header(value: bytes) -> RecordHeader:
     if value[0] == 0:  # Fast path for the common record without flags.
         inline = value[_RECORD_PREFIX.size :]
         return RecordHeader(False, value[1 : _RECORD_PREFIX.size], 0, inline, len(inline))

@@ -22,12 +22,13 @@ def test_a_read_is_registered_while_it_uses_the_engine(state, method, arguments,
         assert (given, len(reader._active_readers)) == (arguments, 1)
         if state == "corrupt":
             raise EngineError("mock corruption")
-        return "found"
+        return {b"a": (b"data", b"serial", b""), b"b": (b"", b"", b"")} if method == "load_all" else "found"
 
     reader = LocalReader(Mock(reader=Mock(try_load=read, try_load_many=read), commits=Mock(has_serials=read)))
     if state == "closed":
         reader.close()
-    assert getattr(reader, method)(*arguments) == ("found" if state == "open" else nothing)
+    found = {b"a": (b"data", b"serial")} if method == "load_all" else "found"
+    assert getattr(reader, method)(*arguments) == (found if state == "open" else nothing)
     assert (len(reader._active_readers), reader.count) == (0, count)
     assert reader._reader_exited.is_set() == (state == "closed")
 

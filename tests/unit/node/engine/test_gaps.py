@@ -78,7 +78,8 @@ def test_a_load_inside_a_gap_behaves_as_after_a_pack(oid, before, expected):
         revision = reader.load_before(oid, before)
         assert expected == (revision and (int.from_bytes(revision[1]), int.from_bytes(revision[2] or b"")))
     assert reader.try_load(oid, before) in (None, revision)
-    assert reader.try_load_many([oid], before).get(oid) in (None, revision and revision[:2])
+    item = tuple(each or b"" for each in revision or (None, None, None))
+    assert reader.try_load_many([oid], before).get(oid) in (None, item)
 
 
 @pytest.mark.parametrize("level", [GAPS_LEVEL, FILLING_LEVEL])
