@@ -32,6 +32,7 @@ def loader(monkeypatch):
     ahead = Mock(
         expected=set(), scan_buffers=[], is_locked=Mock(return_value=False), load_buffered=Mock(return_value=None)
     )
+    ahead.choose_as_of = lambda snapshot: snapshot
     monkeypatch.setattr(load, "ReadAhead", Mock(return_value=ahead))
     for name in ("veto_zodb_commit", "WarmStart", "SnapshotReader"):
         monkeypatch.setattr(load, name, Mock())

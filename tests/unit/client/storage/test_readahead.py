@@ -379,6 +379,21 @@ def test_historical_snapshot_is_scanned_as_efficiently(
         assert numbers(connection.root()["list"]) == [number if number % step else -1 for number in range(VALUES)]
 
 
+def test_a_historical_load_needs_no_replica_with_the_latest_commit(
+    filled: Any, open_db: Callable[..., ZODB.DB], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    db = open_db()
+    then = db.lastTransaction()
+    with db.transaction() as connection:
+        connection.root()["later"] = True
+    storage = open_db().storage
+    requested, load = [], storage.cluster.load
+    monkeypatch.setattr(storage.cluster, "is_applied", lambda tid: tid <= then)
+    monkeypatch.setattr(storage.cluster, "load", lambda *given: requested.append(given[2]) or load(*given))
+    assert storage.loadBefore(bytes(8), next_tid(then))[1] == then
+    assert requested == [then]
+
+
 @pytest.mark.parametrize("wrong", [-1, 2.5, "many", None])
 def test_invalid_read_ahead_value_is_refused(wrong: Any) -> None:
     with pytest.raises(ValueError, match="read_ahead must be a number"):
