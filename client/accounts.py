@@ -48,7 +48,7 @@ def make_directory(path: Path) -> None:
         if is_directory(path):  # another process was faster
             return
         raise
-    if os.geteuid() == 0:
+    if _needs_new_owner(path):
         with suppress(OSError), _open(path, os.O_DIRECTORY | os.O_NOFOLLOW) as created:
             # The parent's owner may have moved another directory here, whose contents must stay protected.
             if not os.listdir(created):  # noqa: PTH208 - `created` is a descriptor
@@ -59,7 +59,7 @@ def move_file(source: Path, target: Path) -> None:
     """Rename a file that this process has just written, replacing `target`. See `inherit_owner`."""
     with ExitStack() as descriptors:
         written = None
-        if os.geteuid() == 0:
+        if _needs_new_owner(target):
             with suppress(OSError):
                 written = descriptors.enter_context(_open(source, os.O_NOFOLLOW | os.O_NONBLOCK))
         source.replace(target)
@@ -73,7 +73,7 @@ def inherit_owner(path: Path, descriptor: int) -> None:
     `descriptor` is the open entry. That owner can redirect `path` with symbolic links, so nothing changes
     unless the entry is in that directory. Errors are ignored: the file system may lack owners, or distrust root.
     """
-    if os.geteuid() != 0:
+    if not _needs_new_owner(path):
         return
     with suppress(OSError), _open(path.parent, os.O_DIRECTORY) as parent:
         created, owner = os.fstat(descriptor), os.fstat(parent)
@@ -81,6 +81,14 @@ def inherit_owner(path: Path, descriptor: int) -> None:
             os.fchown(descriptor, owner.st_uid, owner.st_gid)
             if not os.access(path.name, os.R_OK | os.W_OK, dir_fd=parent):  # root lacks CAP_DAC_OVERRIDE
                 os.fchown(descriptor, created.st_uid, created.st_gid)
+
+
+def _needs_new_owner(path: Path) -> bool:
+    """Return whether this process is root, and `path` is in a directory of another account."""
+    try:
+        return os.geteuid() == 0 and path.parent.stat().st_uid != 0
+    except OSError:
+        return False
 
 
 @contextmanager

@@ -230,6 +230,8 @@ class BlobDirectory:
 
     def _touch_if_valid(self, path: Path) -> bool:
         """Return whether the file exists and is known to be intact. In cache mode, also update its access time."""
+        if str(path) not in self._verified:
+            return False
         try:
             status = path.stat()
         except FileNotFoundError:
@@ -318,13 +320,12 @@ class BlobDirectory:
 
         After `lock_timeout` seconds, continue without the lock. At worst the blob is then downloaded twice.
         """
-        name = str(path.relative_to(self._fshelper.base_dir))
+        name = str(path).removeprefix(self._fshelper.base_dir)
         deadline = time.monotonic() + self._lock_timeout
-        pause = threading.Event()
         lock = None
         with contextlib.suppress(OSError):  # no space for the lock file, or the file server stopped granting locks
             while (lock := self._staging.try_lock(name)) is None and time.monotonic() < deadline:
-                pause.wait(POLL_SECONDS)
+                threading.Event().wait(POLL_SECONDS)
         try:
             yield
         finally:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import re
-from pathlib import Path, PurePath
+from pathlib import Path
 
 from raftstorage.client.zodb import blob
 from raftstorage.proto.util.presence import exists, is_directory
@@ -33,7 +33,7 @@ class CacheLayout:
 
     def getBlobFilePath(self, oid: bytes, tid: bytes) -> str:  # noqa: N802
         rest, directory = divmod(int.from_bytes(oid), self.directories)
-        return str(PurePath(str(directory), f"{rest}.{tid.hex()}{blob.BLOB_SUFFIX}"))
+        return f"{directory}{os.sep}{rest}.{tid.hex()}{blob.BLOB_SUFFIX}"
 
 
 blob.LAYOUTS.setdefault(CACHE_LAYOUT, CacheLayout())

@@ -71,12 +71,12 @@ class LocalNode:
             return False  # the fallback upload will report the cause
         return event is not None and event.HasField("blob_stored")
 
-    def blob_file(self, oid: bytes, serial: bytes) -> tuple[Path, int, int] | None:
-        """Return the path, size and CRC32C of a blob that has its own file, or None if it must be downloaded."""
+    def find_blob(self, oid: bytes, serial: bytes) -> tuple[Path | bytes, int, int] | None:
+        """Return a blob's own file or only chunk, its size and its CRC32C, or None if it must be downloaded."""
 
-        def find() -> tuple[Path, int, int] | None:
+        def find() -> tuple[Path | bytes, int, int] | None:
             stream = self._replicas.local_stream()
-            return None if stream is None else stream.service.blob_file(oid, serial)
+            return None if stream is None else stream.service.find_blob(oid, serial)
 
         return run_in_loop(find, runs_inline=True)
 

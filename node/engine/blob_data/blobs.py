@@ -330,16 +330,19 @@ class Blobs:
             return key, blob.size, blob.crc32c
         return b"".join(self._read_range(blob.number, offset, stop)), blob.size, blob.crc32c
 
-    def blob_file(self, oid: bytes, serial: bytes) -> tuple[Path, int, int] | None:
-        """Return the path, size and unverified CRC32C of the dedicated file that holds a revision's blob.
+    def find_blob(self, oid: bytes, serial: bytes) -> tuple[Path | bytes, int, int] | None:
+        """Return the dedicated file or the only chunk of a revision's blob, with its size and unverified CRC32C.
 
-        Returns None if the blob is not stored in a dedicated file.
+        Returns None for any other blob.
         """
         blob = self._blob_at(oid, serial)
-        file = None if blob is None or not blob.size else self._chunk_store.dedicated_file(blob.number)
-        if blob is None or file is None:
+        if blob is None or not blob.size:
             return None
-        return self._state.store.blob_files.path(file.file.hex()), blob.size, blob.crc32c
+        if (file := self._chunk_store.dedicated_file(blob.number)) is not None:
+            return self._state.store.blob_files.path(file.file.hex()), blob.size, blob.crc32c
+        if blob.size > self._chunk_store.blob_chunk_bytes or self._tier.object_key(blob.number) is not None:
+            return None
+        return self._chunk_store.read_chunk(blob.number, 0), blob.size, blob.crc32c
 
     def _read_range(self, number: int, start: int, stop: int) -> Iterator[bytes]:
         """Yield the bytes of blob `number` from `start` up to `stop`, in pieces."""

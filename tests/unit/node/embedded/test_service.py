@@ -162,8 +162,8 @@ def test_the_direct_calls_do_nothing_unless_the_node_can_write(serve, disk_direc
             assert not try_vote(1, {}) and not try_vote(2, {oid(1): ROOT}), "the serial of object 1 has changed"
 
             error = EngineError("mock corruption")
-            with imitate(service._engine.blobs, "blob_file", mock.Mock(side_effect=error)):
-                assert service.blob_file(oid(1), oid(1)) is None
+            with imitate(service._engine.blobs, "find_blob", mock.Mock(side_effect=error)):
+                assert service.find_blob(oid(1), oid(1)) is None
             with (
                 imitate(service._coordinator, "finish", mock.Mock(side_effect=error)),
                 imitate(service._driver, "fail", mock.Mock()) as fail,

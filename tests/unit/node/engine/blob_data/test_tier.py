@@ -42,6 +42,14 @@ def prepare(engine: StoreEngine) -> StoreEngine:
     return engine
 
 
+def test_an_offloaded_blob_is_not_read_directly() -> None:
+    engine, data = MemoryEngine(), b"small"
+    feed(engine, *upload(data), *commit(10, with_blob(1, data)), tier_command(begin="store"))
+    assert engine.blobs.find_blob(p64(1), p64(10)) == (data, len(data), crc(data))
+    feed(engine, mark(10, data=data))
+    assert engine.blobs.find_blob(p64(1), p64(10)) is None
+
+
 def test_a_mark_replaces_the_chunks_and_survives_a_restart(tmp_path: Path) -> None:
     engine = prepare(RocksEngine(tmp_path / "db"))
     assert engine.state.shared.format < OFFLOADED_FORMAT

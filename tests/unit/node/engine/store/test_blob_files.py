@@ -118,8 +118,8 @@ def test_any_range_of_an_uploaded_file_can_be_read(engine):
     feed(engine, upload_file(), *commit(10, with_blob(1)))
     files, size = engine.state.store.blob_files, BLOB_CHUNK_BYTES
     assert engine.chunk_store.has_dedicated_files and files.sizes() == {FILE.hex(): len(DATA)}
-    assert engine.blobs.blob_file(p64(1), p64(10)) == (files.path(FILE.hex()), len(DATA), crc(DATA))
-    assert engine.blobs.blob_file(p64(1), p64(9)) is None
+    assert engine.blobs.find_blob(p64(1), p64(10)) == (files.path(FILE.hex()), len(DATA), crc(DATA))
+    assert engine.blobs.find_blob(p64(1), p64(9)) is None
     for start, count in ((1, 5), (len(DATA) - 1, 5), (len(DATA), 5), (len(DATA) + 1, 5)):
         assert engine.blobs.load_blob(p64(1), p64(10), start, count)[0] == DATA[start : start + count]
     assert [engine.chunk_store.read_chunk(2, at) for at in (1, 2)] == [DATA[size : 2 * size], DATA[2 * size :]]
