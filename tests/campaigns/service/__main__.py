@@ -16,6 +16,7 @@ from typing import Annotated
 
 import typer
 from raftstorage.ops.bench.postgresql import postgresql_server
+from raftstorage.ops.local import LocalCluster
 
 from tests.campaigns.service import oracle
 from tests.campaigns.service.customers import Customers
@@ -25,28 +26,32 @@ from tests.support.polling import wait_for
 
 #: Longer than the page's `commit_timeout`, and than a worker's round without a majority.
 OUTAGE_SECONDS = 12
+MAX_OUTAGES = 10
 ORDERS_BETWEEN_FAULTS = 100
+UNKNOWN = "503 CommitOutcomeUnknown"
 
 
-def kill_leader(deployment: Deployment, *, after_outage: bool) -> None:
-    """Kill the leader together with the server and the outbox workers, or alone after an outage.
+def kill_leader_during_unknown_commits(cluster: LocalCluster, customers: Customers) -> None:
+    """Freeze the followers until a commit's outcome is unknown, and then kill the leader.
 
-    In the outage, the followers are frozen, so the outcome of each commit that the leader has received is unknown.
+    An outage that catches no commit between its two phases is repeated.
     """
-    cluster = deployment.cluster
-    if after_outage:
+    for _ in range(MAX_OUTAGES):
+        before = customers.count_responses()[UNKNOWN]
         leader = cluster.leader(timeout=60)
         followers = [i for i in cluster.members if i != leader]
         for i in followers:
             cluster.pause(i)
         time.sleep(OUTAGE_SECONDS)
-        cluster.kill(leader)
+        is_unknown = customers.count_responses()[UNKNOWN] > before
+        if is_unknown:
+            cluster.kill(leader)
         for i in followers:
             cluster.resume(i)
-    else:
-        deployment.kill_leader_and_application()
-    cluster.leader(timeout=60)
-    cluster.start_all()
+        if is_unknown:
+            return
+        customers.wait_for_orders(ORDERS_BETWEEN_FAULTS)
+    raise AssertionError(f"no outcome was unknown in {MAX_OUTAGES} outages")
 
 
 def run_faults(deployment: Deployment, customers: Customers, faults: list[str]) -> None:
@@ -54,8 +59,12 @@ def run_faults(deployment: Deployment, customers: Customers, faults: list[str]) 
         before = customers.count_responses()
         if fault == "handover":
             deployment.transfer_leader()
+        elif fault == "kill":
+            deployment.kill_leader_and_application()
         else:
-            kill_leader(deployment, after_outage=fault == "outage and kill")
+            kill_leader_during_unknown_commits(deployment.cluster, customers)
+        deployment.cluster.leader(timeout=60)
+        deployment.cluster.start_all()
         customers.wait_for_orders(ORDERS_BETWEEN_FAULTS)
         print(f"{fault}: {dict(customers.count_responses() - before)}", flush=True)
 
@@ -83,7 +92,6 @@ def run_campaign(directory: Path, framework: str, server: str, seed: int) -> Non
             {*known, *customers.confirmed},
         )
     print(f"faults: {dict(Counter(faults))}\nresponses: {dict(customers.responses)}\n{counts}")
-    assert customers.responses["503 CommitOutcomeUnknown"], "no outcome was unknown, so the run proves too little"
     assert not customers.responses["500"], "the application did not handle an error: see server.log"
     print("every order has exactly one row")
 
