@@ -43,6 +43,7 @@
     <key name="wait" datatype="raftstorage.proto.util.text.parse_boolean"/>
     <key name="wait-timeout" datatype="raftstorage.proto.util.text.parse_duration"/>
     <key name="commit-timeout" datatype="raftstorage.proto.util.text.parse_duration"/>
+    <key name="slow-threshold" datatype="raftstorage.proto.util.text.parse_duration"/>
     <key name="consistency" datatype="raftstorage.client.options.parse_consistency"/>
     <key name="commit-first" datatype="raftstorage.proto.util.text.parse_boolean"/>
     <key name="reservations" datatype="raftstorage.proto.util.text.parse_boolean"/>

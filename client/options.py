@@ -145,6 +145,7 @@ STORAGE_OPTIONS = {
     "wait": _FLAG,
     "wait_timeout": _TIMEOUT,
     "commit_timeout": _TIMEOUT,
+    "slow_threshold": Option(parse_duration, "a number of seconds, 0 or more", _in_range(Real, 0)),
     "consistency": Option(
         parse_consistency, f"one of {', '.join(CONSISTENCIES)}", lambda value: value in CONSISTENCIES
     ).or_none(),

@@ -201,6 +201,7 @@ def _restore_logging() -> Iterator[None]:
     """Restore the root logger, which a node's `main` configures when it runs in the test's process."""
     root = logging.getLogger()
     level, handlers = root.level, root.handlers[:]
+    logging.getLogger("raftstorage.client.cluster.timing").setLevel(logging.ERROR)  # a busy machine is no fault
     yield
     if root.level != level:  # setting the level visits every logger
         root.setLevel(level)

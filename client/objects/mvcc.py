@@ -13,6 +13,7 @@ from typing import Any, Protocol
 from weakref import ref
 
 from persistent.TimeStamp import TimeStamp
+from raftstorage.client.cluster.timing import TransactionTimer
 from raftstorage.client.storage.commit.reservations import Reservation, reserve_for_retry
 from raftstorage.client.storage.errors import OpenedBeforeFork
 from raftstorage.client.storage.features import StorageFeatures
@@ -188,6 +189,8 @@ class Snapshot:
     def __init__(self, storage: Any, features: StorageFeatures) -> None:
         self.storage = storage
         self.features = features
+        timer = getattr(storage, "_transaction_timer", None)
+        self._timer = timer if isinstance(timer, TransactionTimer) else None
 
     def advance(self, sync: bool) -> Sequence[bytes] | None:
         """Advance to the latest transaction, and return the changed oids, or None if any object may have changed.
@@ -236,7 +239,9 @@ class Snapshot:
         return tid
 
     def end_transaction(self) -> None:
-        """Release what the transaction has reserved, after its commit or abort, or when its connection closes."""
+        """Report the transaction's time, and release its reservation. Called after a commit, abort or close."""
+        if self._timer is not None:
+            self._timer.end_transaction()
 
     def check_valid(self) -> None:
         """Prepare for a commit by this thread. Raises ReadConflictError if the snapshot no longer exists."""
@@ -322,6 +327,7 @@ class _InvalidationSnapshot(Snapshot):
         reservation, self._reservation = self._reservation, None
         if reservation is not None:
             reservation.release()
+        super().end_transaction()
 
     def check_valid(self) -> None:
         if self._reservation is not None:

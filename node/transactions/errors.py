@@ -146,10 +146,10 @@ def missing_upload(oid: bytes) -> pb.Event:
     return failure_event(pb.NO_UPLOAD, "the object's blob upload is missing or incomplete; upload it again", oid)
 
 
-def vote_accepted() -> pb.Event:
+def vote_accepted(lock_wait_seconds: float = 0.0) -> pb.Event:
     """Return the response to a vote without conflicts."""
     event = pb.Event()
-    event.vote.SetInParent()  # faster than copying an empty message
+    event.vote.lock_wait_seconds = lock_wait_seconds  # even a zero sets `vote`, faster than copying a message
     return event
 
 

@@ -9,6 +9,7 @@ from __future__ import annotations
 import codecs
 import inspect
 import json
+import logging
 import os
 import re
 import signal
@@ -71,6 +72,7 @@ def cli_command(command: Callable[P, None]) -> Callable[P, None]:
             # The variable refers to an existing cluster, not to the cluster that this command starts.
             os.environ.pop(TLS_VARIABLE, None)
         _install_encoding_fallback()
+        logging.getLogger("raftstorage.client.cluster.timing").setLevel(logging.ERROR)  # commands are often slow
         try:
             with _exit_on_signals():
                 command(*args, **kwargs)

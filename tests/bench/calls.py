@@ -25,12 +25,12 @@ from tests.support.polling import wait_for
 
 #: The maximum number of calls per operation in each process, with uvloop.
 BUDGETS = {
-    "client, commit": 250,
+    "client, commit": 270,
     "leader, commit": 425,
     "follower, commit": 190,
-    "client, load": 45,
+    "client, load": 47,
     "node, load": 30,
-    "embedded, commit": 305,
+    "embedded, commit": 320,
     "embedded, load": 25,
 }
 #: A long tick interval, so that few ticks fall into a measurement.

@@ -74,7 +74,8 @@ class ExclusiveQueue:
                     f"cannot commit: no leader has responded for {cluster.wait_timeout:g} s, while the "
                     "transaction waited for another thread's commit. Nothing was committed"
                 )
-            wakeup.wait(POLL_INTERVAL_SECONDS)
+            with cluster.timer.measure("locks"):
+                wakeup.wait(POLL_INTERVAL_SECONDS)
 
     def _is_waiting(self, commit: object) -> bool:
         entries = self._entries.copy()

@@ -96,6 +96,7 @@ class Loader:
 
     def _fetch(self, oid: bytes, before: bytes, tid: bytes, rollback_count: int) -> Loaded | None:
         """Load the revision from a replica, together with the objects that read-ahead chooses, and cache it."""
+        self.cluster.timer.get_totals().blocking_loads += 1
         ahead, siblings = self.read_ahead, None
         if reads_ahead := self.cluster.local_node is None and ahead.max_objects:
             if self.cache.is_outdated(oid, before):
@@ -194,6 +195,7 @@ class Loader:
         at_least = min(serial, self.cluster.invalidations.last)
         with zodb_errors(oid):
             call = Call("load_serial", pb.LoadSerial(oid=oid, serial=serial, at_least=at_least))
+            self.cluster.timer.get_totals().blocking_loads += 1
             return self.cluster.read(call, at_least).record.data
 
     def load_many_local(self, oids: Sequence[bytes], tid: bytes) -> dict[bytes, tuple[bytes, bytes]]:

@@ -31,7 +31,9 @@ def check_over_http(address: str, method: str = "GET") -> list[int]:
     return statuses
 
 
-def test_ready_node_stays_ready_without_a_leader(cluster: LocalCluster) -> None:
+def test_ready_node_stays_ready_without_a_leader(cluster: LocalCluster, open_storage: Any, wait_for: Any) -> None:
+    table = open_storage(cluster.addresses).cluster.context.table
+    wait_for(table.can_reach_leader, "the client to find the leader")
     leader = cluster.leader(timeout=SECONDS)
     for i in range(3):
         wait_until_serving(cluster.address(i), STORAGE)
@@ -46,6 +48,8 @@ def test_ready_node_stays_ready_without_a_leader(cluster: LocalCluster) -> None:
     assert serving(cluster.address(leader), ALIVE), "Kubernetes would restart the node"
     assert serving(cluster.address(leader), STORAGE), "the node must still serve reads"
     assert check_over_http(cluster.metrics_address(leader)) == [200, 200, 503]
+    wait_for(lambda: not table.can_reach_leader(), "the client to notice the step-down")
+    assert table.leader().connected
 
 
 def test_restarted_node_is_alive_but_not_ready_until_there_is_a_leader(cluster: LocalCluster) -> None:

@@ -48,6 +48,7 @@ ALL = """
   wait off
   wait-timeout 2.5
   commit-timeout 7
+  slow-threshold 3
   commit-first on
   reservations off
   consistency linearizable
@@ -89,6 +90,7 @@ def test_every_option_has_a_key_and_is_converted_for_the_constructor() -> None:
         "wait": False,
         "wait_timeout": 2.5,
         "commit_timeout": 7.0,
+        "slow_threshold": 3.0,
         "commit_first": True,
         "reservations": False,
         "consistency": "linearizable",

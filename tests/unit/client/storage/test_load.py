@@ -11,6 +11,7 @@ from BTrees.Length import Length
 from BTrees.OOBTree import OOBTree
 from raftstorage.client.cache import RecordCache
 from raftstorage.client.cluster.snapshots.invalidations import InvalidationQueue
+from raftstorage.client.cluster.timing import TransactionTimer
 from raftstorage.client.errors import ClientDisconnected, RequestRefused
 from raftstorage.client.storage import guards
 from raftstorage.client.storage.errors import PackedAway
@@ -36,7 +37,7 @@ def loader(monkeypatch):
     monkeypatch.setattr(load, "ReadAhead", Mock(return_value=ahead))
     for name in ("veto_zodb_commit", "WarmStart", "SnapshotReader"):
         monkeypatch.setattr(load, name, Mock())
-    cluster = Mock(local_node=None, is_embedded=False, invalidations=InvalidationQueue())
+    cluster = Mock(local_node=None, is_embedded=False, invalidations=InvalidationQueue(), timer=TransactionTimer())
     cluster.invalidations.last, cluster.load.return_value = LAST, REMOTE
     return load.Loader(cluster, RecordCache(), 10, lambda: LAST, warm_start=True)
 

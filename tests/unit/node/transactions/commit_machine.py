@@ -355,7 +355,7 @@ class CommitMachine(RuleBasedStateMachine):
         responses: list[pb.Event] = []
         work = PendingTransaction(None, b"f" * 16, fresh, fresh.SerializeToString(), responses.append, True)
         state.begin(work, self.now)
-        assert responses == [pb.Event(vote=pb.VoteReply())]
+        assert [each.HasField("vote") and not each.vote.conflicts for each in responses] == [True]
         state.abort(b"f" * 16, self.now)
 
     @invariant()

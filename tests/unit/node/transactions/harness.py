@@ -114,4 +114,4 @@ class PartsNode(CoordinatorNode):
 
 
 def reserved(responses: list[pb.Event]) -> bool:
-    return responses == [pb.Event(vote=pb.VoteReply())]
+    return [each.HasField("vote") and not each.vote.conflicts for each in responses] == [True]

@@ -336,7 +336,7 @@ def test_a_late_finish_fails_even_if_no_tick_has_expired_the_vote(node: Coordina
     node.vote(A, change(1))
     waiter = node.vote(B, change(1))
     assert node.finish(A, NOW + 30.0) == [errors.lease_expired()]
-    assert waiter == [errors.vote_accepted()] and not node.log
+    assert waiter == [errors.vote_accepted(lock_wait_seconds=30)] and not node.log
 
 
 @pytest.mark.parametrize("reason", ["deposed", "overwritten", "exhausted"])
