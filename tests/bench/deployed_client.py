@@ -21,12 +21,13 @@ from pathlib import Path
 from typing import Any
 
 import ZODB.config
+from BTrees.Length import Length
 from persistent.mapping import PersistentMapping
 from ZODB.blob import Blob
 
 #: The placeholder for the blob directory in a ZConfig section.
 BLOB_DIR = "@BLOB_DIR@"
-MAX_WRITERS = 8
+MAX_WRITERS = 16
 #: Cold loads follow a chain through a random sample of many objects, so that read-ahead cannot predict them.
 CHAIN_LINKS, CHAIN_CANDIDATES = 150, 3000
 #: The requests after opening a database, which give the storage time to open all its connections.
@@ -55,7 +56,7 @@ class Client:
     """The workloads. Each `measure_` method runs for about `seconds`, and returns the operations per second."""
 
     def __init__(self, section: str, directory: str, number: int) -> None:
-        self._open = lambda: ZODB.DB(open_storage(section, directory), cache_size=50_000)
+        self._open = lambda: ZODB.DB(open_storage(section, directory), cache_size=50_000, pool_size=MAX_WRITERS)
         self._db, self._number = self._open(), number
 
     def close(self) -> None:
@@ -88,6 +89,7 @@ class Client:
             for item in random.Random(1).sample(candidates, CHAIN_LINKS):
                 item["next"], root["chain"] = root.get("chain"), item
             root["page"], root["files"] = create_items(10), PersistentMapping()
+            root["counter"] = Length()
             root["writers"] = [PersistentMapping(own=create_items(1 if n else 100)) for n in range(MAX_WRITERS)]
         self.reopen(0)
 
@@ -130,18 +132,28 @@ class Client:
             links = [root["chain"]]
             return measure_rate(lambda: links.append(links[-1]["next"]), seconds, CHAIN_LINKS)
 
-    def measure_commits(self, seconds: float, objects: int, threads: int = 1) -> float:
+    def measure_commits(self, seconds: float, objects: int, threads: int = 1, shares_counter: bool = False) -> float:
         def commit(writer: int) -> None:
             with self._request() as root:
                 for item in root["writers"][writer]["own"][:objects]:
                     item["text"] = create_text()
+                if shares_counter:
+                    root["counter"].change(1)
 
-        def measure(thread: int) -> float:
+        def count_commits(thread: int) -> int:
             commit(self._number + thread)  # opens a connection, and loads the objects
-            return measure_rate(partial(commit, self._number + thread), seconds)
+            ready.wait()
+            count = 0
+            while not count or time.perf_counter() < started[0] + seconds:
+                commit(self._number + thread)
+                count += 1
+            return count
 
+        # All threads share one period. A sum of their own rates would reward a storage that starves some of them.
+        started: list[float] = []
+        ready = threading.Barrier(threads, lambda: started.append(time.perf_counter()))
         with ThreadPoolExecutor(threads) as pool:
-            return sum(pool.map(measure, range(threads)))
+            return sum(pool.map(count_commits, range(threads))) / (time.perf_counter() - started[0])
 
     def measure_uploads(self, seconds: float, size: int, max_files: int) -> float:
         contents = [os.urandom(size) for _ in range(max_files)]

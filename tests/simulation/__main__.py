@@ -32,6 +32,7 @@ from tests.simulation.reverts import REVERT_SCENARIO
 from tests.simulation.shrink import describe_run, shrink
 from tests.simulation.simulation import Plan, Result, Simulation
 from tests.simulation.witnesses import GROWTH_SCENARIO, WITNESS_SCENARIO
+from tests.simulation.workload import THREADS_SCENARIO
 from tests.simulation.zones import ZONE_SCENARIO
 
 console = Console()
@@ -60,6 +61,7 @@ def main(
         GROWTH_SCENARIO,
         RESERVATION_SCENARIO,
         MERGE_SCENARIO,
+        THREADS_SCENARIO,
     )
     kinds = sorted(
         [

@@ -90,10 +90,21 @@ class Tenant:
 
     def add_client(self, number: int) -> Workload:
         """Add a client with the usual workload, without starting it."""
+        return self.add_thread(self.new_client(number, self._plan.part_bytes), 0)
+
+    def add_thread(self, client: SimClient, thread: int) -> Workload:
+        """Add a workload to a client, without starting it."""
         plan = self._plan
-        client = self.new_client(number, plan.part_bytes)
         workload = Workload(
-            self._world, client, self.objects, plan.pause, self.ledger, plan.blobs, self.shelves, plan.packs
+            self._world,
+            client,
+            self.objects,
+            plan.pause,
+            self.ledger,
+            plan.blobs,
+            self.shelves,
+            plan.packs,
+            thread,
         )
         self.workloads.append(workload)
         return workload

@@ -12,6 +12,11 @@ from tests.simulation.operations import CreateOperation, Objects, OperationGener
 from tests.simulation.pack_workload import SHELVES, PackWorkload, Shelves
 from tests.simulation.world import Violation, World
 
+THREADS_SCENARIO = "threads"
+#: The default seeds that run this scenario, and the number of threads in each of its clients.
+THREADS_SEEDS = range(8, 1 << 62, 10)
+THREADS = 3
+
 
 class Workload:
     """Runs transactions on one client until `stopping` is set. The results are recorded in the history."""
@@ -26,19 +31,24 @@ class Workload:
         blobs: float,
         shelves: Shelves,
         packs: float,
+        thread: int = 0,
     ) -> None:
-        """Create a workload. `blobs` and `packs` are the shares of blob and pack operations."""
+        """Create a workload. `blobs` and `packs` are the shares of blob and pack operations.
+
+        Workloads that share a client stand for its threads, and each needs another number for `thread`.
+        """
+        name = f"{client.number}.{thread}" if thread else client.number
         self._world = world
         self.client = client
         self._objects = objects
         self._pause = pause
-        self._rng = world.random(f"workload {client.number}")
+        self._rng = world.random(f"workload {name}")
         self._choices = OperationGenerator(self._rng, objects, self._rng.choice((0.2, 0.4, 0.95)))
         self._blobs = blobs
-        self._blob_work = BlobWorkload(client, ledger, world.random(f"blobs {client.number}"), self._new_oid)
+        self._blob_work = BlobWorkload(client, ledger, world.random(f"blobs {name}"), self._new_oid)
         self._packs = packs
         self._shelves = shelves
-        shelf_rng = world.random(f"shelves {client.number}")
+        shelf_rng = world.random(f"shelves {name}")
         self._shelf_work = PackWorkload(client, shelves, objects, shelf_rng, self._new_oid)
         self.stopping = False
         self.finished = False

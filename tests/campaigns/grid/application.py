@@ -27,6 +27,7 @@ from ZODB.serialize import ObjectWriter
 from ZODB.utils import p64, z64
 
 from tests.campaigns.grid import content
+from tests.campaigns.grid.calls import THREAD_CALLS, THREADS_VARIABLE, repeating_calls
 from tests.campaigns.grid.traffic import TrafficCounter
 
 SENDING, ACKNOWLEDGED = "sending", "acknowledged"
@@ -191,8 +192,12 @@ PROGRAMS = {
 
 
 def run_program(traffic: TrafficCounter, name: str, size: str) -> None:
-    with closing(ZODB.DB(open_storage(content.SITE_DATABASE), large_record_size=1 << 30)) as db:
+    with ExitStack() as stack:
+        db = stack.enter_context(closing(ZODB.DB(open_storage(content.SITE_DATABASE), large_record_size=1 << 30)))
         wait_for_start(traffic)
+        if path := os.environ.get(THREADS_VARIABLE):
+            output = stack.enter_context(Path(path).open("ab"))
+            stack.enter_context(repeating_calls([(db, kind) for kind in THREAD_CALLS], output.fileno()))
         try:
             PROGRAMS[name](db, int(size))
         except CommitOutcomeUnknown:

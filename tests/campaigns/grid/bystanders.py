@@ -18,45 +18,7 @@ from raftstorage.client.errors import CommitOutcomeUnknown
 from ZODB.blob import Blob
 
 from tests.campaigns.grid.application import connect
-from tests.campaigns.grid.content import BYSTANDER_DESCRIPTION, FURTHER_BLOB_BYTES, make_bytes
-
-PERIOD_SECONDS = {"read": 0.25, "write": 0.25, "edit": 1.0}
-
-
-class Call(NamedTuple):
-    kind: str
-    begun: float
-    seconds: float
-    error: str = ""
-    is_unknown: bool = False
-
-
-def use_root(root, kind: str) -> None:
-    count = root["bystander"]["count"]
-    if kind == "write":
-        root["bystander"]["count"] = count + 1
-    elif kind == "edit":
-        root["counter"].change(1)
-    elif kind == "upload":
-        root["further"]["blob"] = Blob(make_bytes("further", FURTHER_BLOB_BYTES))
-
-
-def make_call(db: ZODB.DB, kind: str) -> None:
-    begun, error, is_unknown = time.monotonic(), "", False
-    try:
-        with db.transaction(BYSTANDER_DESCRIPTION) as connection:
-            use_root(connection.root(), kind)
-    except Exception as failure:
-        error, is_unknown = repr(failure)[:200], isinstance(failure, CommitOutcomeUnknown)
-    call = Call(kind, begun, time.monotonic() - begun, error, is_unknown)
-    os.write(1, json.dumps(call).encode() + b"\n")
-
-
-def repeat_calls(db: ZODB.DB, kind: str, stopped: threading.Event) -> None:
-    while not stopped.is_set():
-        due = time.monotonic() + PERIOD_SECONDS[kind]
-        make_call(db, kind)
-        stopped.wait(due - time.monotonic())
+from tests.campaigns.grid.calls import make_call, repeating_calls
 
 
 def open_database(addresses: str, blob_dir: str) -> ZODB.DB:
@@ -64,19 +26,13 @@ def open_database(addresses: str, blob_dir: str) -> ZODB.DB:
 
 
 def main(addresses: str, blob_dir: str, *kinds: str) -> None:
-    # Each kind has its own storage, so that it does not wait for the commit of another kind.
+    # Each kind has its own storage, so that it does not share a connection with another kind.
     databases = {kind: open_database(addresses, f"{blob_dir}-{kind}") for kind in kinds}
-    stopped = threading.Event()
-    threads = [threading.Thread(target=repeat_calls, args=(db, kind, stopped)) for kind, db in databases.items()]
     print("ready", flush=True)
-    for thread in threads:
-        thread.start()
-    last_kinds = sys.stdin.readline().split()
-    stopped.set()
-    for thread in threads:
-        thread.join()
+    with repeating_calls([(db, kind) for kind, db in databases.items()], sys.stdout.fileno()):
+        last_kinds = sys.stdin.readline().split()
     for kind in last_kinds:
-        make_call(databases["write"], kind)
+        make_call(databases["write"], kind, sys.stdout.fileno())
     for db in databases.values():
         db.close()
 

@@ -9,6 +9,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from tests.bench import cold_servers
+from tests.campaigns.grid.calls import THREADS_VARIABLE
 from tests.campaigns.grid.cluster import LEADER, NODES, name_zone
 from tests.campaigns.grid.stage import Stage
 from tests.support import throttled_volume
@@ -55,6 +56,15 @@ class LiveSite(Condition):
 
     def end(self, stage: Stage) -> None:
         self._visitors.kill()
+
+
+class Threads(Condition):
+    """Other threads of the operation's client read and save through the same storage."""
+
+    bystander_calls = ("read",)
+
+    def configure(self, stage: Stage) -> None:
+        stage.client_variables[THREADS_VARIABLE] = str(stage.thread_calls)
 
 
 class SlowLink(Condition):
@@ -223,6 +233,7 @@ QUIET = "quiet"
 CONDITIONS: dict[str, type[Condition]] = {
     QUIET: Condition,
     "live-site": LiveSite,
+    "threads": Threads,
     "slow-link": SlowLink,
     "slow-volumes": SlowVolumes,
     "handover": Handover,

@@ -12,7 +12,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from tests.campaigns.grid import content, results
-from tests.campaigns.grid.bystanders import Call
+from tests.campaigns.grid.calls import Call
 from tests.campaigns.grid.cluster import NODES, GridCluster
 from tests.campaigns.grid.conditions import Condition, Fault, Missed
 from tests.campaigns.grid.end_checks import Leftovers, run_end_checks
@@ -121,6 +121,8 @@ class Runner:
             stage.network.set_slow(False)
             bystanders.write_line(" ".join(condition.last_calls))
             calls = [Call(*json.loads(line)) for line in lines.result(DEADLINE_SECONDS)]
+        if stage.thread_calls.exists():
+            calls += [Call(*json.loads(line)) for line in stage.thread_calls.read_text().splitlines()]
         self._record_stalls(begun)
         if condition.is_routed and not stage.network.count_bytes():
             raise Missed("the operation has bypassed the network")

@@ -13,6 +13,8 @@ class Skip(NamedTuple):
 
 SKIPPED = (
     Skip("verify", "kill freeze cut", "verify reports a node that it cannot read"),
+    Skip("import restore export follow pack verify backup replacement", "threads", "no application performs it"),
+    Skip("concurrent-commits", "threads", "each of its threads has its own storage"),
     Skip("pack verify", "slow-link slow-handover", "the command transfers no data"),
     Skip("pack verify replacement joint-commits", "cleaned-tmpdir", "the operation has no temporary files"),
     Skip("concurrent-commits", "slow-link slow-handover", "the budget's worth of data would take minutes"),

@@ -54,6 +54,11 @@ class Stage:
         return self.directory / "tmp"
 
     @property
+    def thread_calls(self) -> Path:
+        """The file with the calls of the other threads of the operation's client, if it has any."""
+        return self.directory / "thread-calls.log"
+
+    @property
     def reference(self) -> Reference:
         """The content of the site before the operation."""
         return read_reference(self.fixtures.build_source(self.site))

@@ -24,7 +24,7 @@ from persistent.mapping import PersistentMapping
 from raftstorage.client import ClientStorage
 
 from tests.campaigns.grid import bystanders
-from tests.campaigns.grid.bystanders import Call
+from tests.campaigns.grid.calls import Call
 from tests.campaigns.throttled.cluster import ThrottledCluster
 from tests.campaigns.throttled.jobs import JOBS
 from tests.support.polling import wait_for

@@ -48,6 +48,7 @@ from tests.simulation.mutants import (
     restores,
     reverts,
     snapshots,
+    threads,
     witnesses,
     zones,
 )
@@ -309,6 +310,7 @@ MUTANTS: list[Mutant] = [
     *databases.DATABASE_MUTANTS,
     *joint.JOINT_MUTANTS,
     *witnesses.WITNESS_MUTANTS,
+    *threads.THREAD_MUTANTS,
     *merges.MERGE_MUTANTS,
     *reservations.RESERVATION_MUTANTS,
     *availability.AVAILABILITY_MUTANTS,

@@ -21,12 +21,14 @@ from tests.simulation.mutants.merges import MERGE_MUTANTS
 from tests.simulation.mutants.reservations import RESERVATION_MUTANTS
 from tests.simulation.mutants.restores import BACKUP_MUTANTS
 from tests.simulation.mutants.reverts import REVERT_MUTANTS
+from tests.simulation.mutants.threads import THREAD_MUTANTS
 from tests.simulation.mutants.witnesses import WITNESS_MUTANTS
 from tests.simulation.mutants.zones import ZONE_MUTANTS
 from tests.simulation.replacement import REPLACEMENT_SCENARIO
 from tests.simulation.restores import RESTORE_SCENARIO
 from tests.simulation.reverts import REVERT_SCENARIO
 from tests.simulation.witnesses import WITNESS_SCENARIO
+from tests.simulation.workload import THREADS_SCENARIO
 from tests.simulation.zones import ZONE_SCENARIO
 
 #: Faults that create the conditions a mutant needs. With all kinds of faults, these mutants take hundreds of
@@ -82,6 +84,7 @@ FOCUS: dict[str, tuple[str, ...]] = {
     **dict.fromkeys((mutant.__name__ for mutant in (*AVAILABILITY_MUTANTS, *LINK_MUTANTS)), (OUTAGE_SCENARIO,)),
     **dict.fromkeys((mutant.__name__ for mutant in REVERT_MUTANTS), (REVERT_SCENARIO,)),
     **dict.fromkeys((mutant.__name__ for mutant in MERGE_MUTANTS), (MERGE_SCENARIO,)),
+    **dict.fromkeys((mutant.__name__ for mutant in THREAD_MUTANTS), (THREADS_SCENARIO,)),
     "stays_with_a_replaced_node": (REPLACEMENT_SCENARIO,),
     **dict.fromkeys((mutant.__name__ for mutant in SLOW_LINK_MUTANTS), (OUTAGE_SCENARIO,)),
     "acknowledges_an_entry_that_is_still_arriving": (EVIDENCE_SCENARIO,),
