@@ -16,7 +16,6 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
-from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -132,7 +131,9 @@ class Client:
             links = [root["chain"]]
             return measure_rate(lambda: links.append(links[-1]["next"]), seconds, CHAIN_LINKS)
 
-    def measure_commits(self, seconds: float, objects: int, threads: int = 1, shares_counter: bool = False) -> float:
+    def measure_commits(
+        self, seconds: float, objects: int, threads: int = 1, shares_counter: bool = False
+    ) -> float:
         def commit(writer: int) -> None:
             with self._request() as root:
                 for item in root["writers"][writer]["own"][:objects]:

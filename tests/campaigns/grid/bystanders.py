@@ -6,16 +6,9 @@ calls to make once afterwards.
 
 from __future__ import annotations
 
-import json
-import os
 import sys
-import threading
-import time
-from typing import NamedTuple
 
 import ZODB
-from raftstorage.client.errors import CommitOutcomeUnknown
-from ZODB.blob import Blob
 
 from tests.campaigns.grid.application import connect
 from tests.campaigns.grid.calls import make_call, repeating_calls

@@ -28,7 +28,7 @@ MUTANTS = {
     "no hold by oids": ("commit.after < tid", "False"),
     "no hold by tid": ("if self.last < own_tid <= tid:", "if False:"),
     "holds a begun delivery": ("if tid <= self._begun:", "if False:"),
-    "received is enough": ("self.last >= commit.previous", "self.latest >= commit.previous"),
+    "received is enough": ("commit.previous <= self.last", "commit.previous <= self.latest"),
     "response with a gap": ("commit.included[0][0] <= self.last", "True"),
     "no wake-up after a delivery": ("if self._waiters and self.last != before:", "if False:"),
     "announces a discarded commit": ("and commit.tid > self._common", "and False"),
@@ -44,7 +44,7 @@ class Run:
         self.scheduler = Scheduler(rng)
         self.counts = counts
         self.has_interrupts = rng.random() < 0.5
-        self.has_packs = rng.random() < 0.2
+        self.has_packs = rng.random() < 0.3
         self.has_rollback = rng.random() < 0.4
         self.timelines = [[(p64(1), tuple(OIDS))]]
         self.common = p64(1)  # the latest commit that survives the rollback
@@ -131,8 +131,9 @@ class Run:
         assert self.begin(instance, cache) is not None
 
     def is_quiet(self):
+        rollbacks = {self.queue.rollback_count, self.queue.accepted_rollback_count}
         is_delivered = self.queue.last == self.timelines[-1][-1][0]
-        return is_delivered and not self.running_writers and self.queue.rollback_count == self.has_rollback
+        return is_delivered and not self.running_writers and rollbacks == {int(self.has_rollback)}
 
     def commit(self, instance, cache, timeline):
         oids = self.rng.sample(OIDS, self.rng.choice([0, 1, 1, 1, 2]))
@@ -196,8 +197,9 @@ class Run:
         if queue.accepted_rollback_count != timeline:  # a rollback ends all calls
             return b""
         scheduler.pause()
-        if response != "after its invalidation":
-            queue.record_own_commit(key, tid, previous, timeline, included if "invalidations" in response else ())
+        if response == "after its invalidation":
+            previous = b""
+        queue.record_own_commit(key, tid, previous, timeline, included if response == "with invalidations" else ())
         scheduler.pause()
         return tid
 
