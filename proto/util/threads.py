@@ -19,7 +19,6 @@ import threading
 import time
 from collections.abc import Callable
 from concurrent.futures import Future
-from contextlib import suppress
 from typing import Any, cast
 
 #: The operating system's thread ids of the running NativeThreads.
@@ -167,22 +166,3 @@ def shared_future() -> Future[Any]:
     if is_gevent_patched():
         future._condition = threading.Condition(shared_lock())
     return future
-
-
-class Wakeup:
-    """An auto-resetting event for one waiting thread.
-
-    `threading.Event` is not used because an asynchronous exception in its `set` can leave its lock held.
-    """
-
-    def __init__(self) -> None:
-        self._lock = threading.Lock()
-        self._lock.acquire()
-
-    def set(self) -> None:
-        if self._lock.locked():
-            with suppress(RuntimeError):  # another thread has just set it
-                self._lock.release()
-
-    def wait(self, timeout: float = -1) -> None:
-        self._lock.acquire(timeout=timeout)

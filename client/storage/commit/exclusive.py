@@ -15,9 +15,9 @@ from itertools import islice
 from typing import Any
 
 from raftstorage.client.cluster import Cluster
+from raftstorage.client.cluster.wakeup import Wakeup
 from raftstorage.client.storage.errors import ClientDisconnected
 from raftstorage.proto.records import MAX_WRAPPER_LAYERS
-from raftstorage.proto.util.threads import Wakeup
 
 #: How often a waiting commit checks for a leader, and for a wake-up that an interrupted thread has failed to send.
 POLL_INTERVAL_SECONDS = 0.25
