@@ -1,0 +1,1 @@
+"""Threads of one process that transfer money during faults."""

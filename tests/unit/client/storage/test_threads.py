@@ -1,0 +1,269 @@
+"""Which commits of a storage's threads run in parallel, and which run one at a time.
+
+Each test stops one thread's commit at some point, and checks whether a second thread's commit passes it.
+"""
+
+from __future__ import annotations
+
+import itertools
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, contextmanager
+
+import pytest
+import ZODB
+from persistent.mapping import PersistentMapping
+from raftstorage.client import ClientDisconnected, ClientStorage
+from raftstorage.client import open as open_database
+from raftstorage.client.cluster.catalog import Catalog
+from raftstorage.client.storage.commit import exclusive, tpc
+from raftstorage.node.transactions.uploads import UploadScheduler
+from raftstorage.proto import BLOB_CHUNK_BYTES
+from zc.zlibstorage import ZlibStorage
+from ZODB.blob import Blob
+from ZODB.Connection import TransactionMetaData
+from ZODB.DemoStorage import DemoStorage
+from ZODB.MappingStorage import MappingStorage
+from ZODB.tests.hexstorage import HexStorage
+from ZODB.tests.MinPO import MinPO
+from ZODB.tests.StorageTestBase import zodb_pickle
+from ZODB.utils import p64, z64
+
+pytestmark = pytest.mark.integration
+
+SECONDS = 60
+LARGE_BYTES = 5000
+_names = map("db{}".format, itertools.count())
+
+
+class OneCommitWrapper:
+    """A wrapper that keeps the state of one commit without a lock, as `IStorage.tpc_begin` allows."""
+
+    def __init__(self, base):
+        self._base = base
+        self._current = None
+
+    def __getattr__(self, name):
+        return getattr(self._base, name)
+
+    def __len__(self):
+        return len(self._base)
+
+    def tpc_begin(self, transaction):
+        self._base.tpc_begin(transaction)
+        self._current = transaction
+
+    def tpc_vote(self, transaction):
+        assert self._current is transaction
+        return self._base.tpc_vote(transaction)
+
+
+class OneCommitHexStorage(HexStorage):
+    """A subclass may add state to a wrapper that has none."""
+
+
+PARALLEL_APIS = {"ZODB.DB": ZODB.DB, "open": open_database, "zlib": lambda storage: ZODB.DB(ZlibStorage(storage))}
+SERIAL_APIS = {
+    "proxy": lambda storage: ZODB.DB(OneCommitWrapper(storage)),
+    "proxy over zlib": lambda storage: ZODB.DB(OneCommitWrapper(ZlibStorage(storage))),
+    "zlib over proxy": lambda storage: ZODB.DB(ZlibStorage(OneCommitWrapper(storage))),
+    "subclass": lambda storage: ZODB.DB(OneCommitHexStorage(storage)),
+}
+
+
+class Gate:
+    """Stops the first thread that passes it, until the gate opens."""
+
+    def __init__(self):
+        self.is_reached, self._is_open = threading.Event(), threading.Event()
+        self.open = self._is_open.set
+
+    def stop(self, *_):
+        self.is_reached.set()
+        assert self._is_open.wait(SECONDS)
+
+
+class SlowResource:
+    """A mock data manager, which stops at the gate in one phase. `key` puts it before or after the database."""
+
+    def __init__(self, gate, phase, key):
+        self.sortKey = lambda: key
+        for name in ("abort", "tpc_begin", "commit", "tpc_vote", "tpc_finish", "tpc_abort"):
+            setattr(self, name, gate.stop if name == phase else lambda transaction: None)
+
+
+class Site(ExitStack):
+    def __init__(self, location, blob_dir, monkeypatch):
+        super().__init__()
+        self.storage = self.enter_context(closing(ClientStorage(location, blob_dir=blob_dir)))
+        self.gate = Gate()
+        self._threads = self.enter_context(ThreadPoolExecutor(4))
+        self.callback(self.gate.open)
+        self._queued = threading.Semaphore(0)
+        wait = exclusive.Wakeup.wait
+        spy = type("Spy", (exclusive.Wakeup,), {"wait": lambda *args: (self._queued.release(), wait(*args))})
+        monkeypatch.setattr(exclusive, "Wakeup", spy)
+        monkeypatch.setattr(exclusive, "POLL_INTERVAL_SECONDS", SECONDS)
+        monkeypatch.setattr(tpc, "MAX_PARALLEL_BYTES", LARGE_BYTES - 1)
+
+    def open(self, api):
+        self.db = api(self.storage)
+        with self.db.transaction() as connection:
+            connection.root().update({key: PersistentMapping() for key in "abc"})
+
+    def save(self, key, value, resource=None):
+        with self.db.transaction() as connection:
+            connection.root()[key]["value"] = value
+            if resource is not None:
+                connection.transaction_manager.get().join(resource)
+
+    def read(self, key):
+        with self.db.transaction() as connection:
+            return connection.root()[key].get("value")
+
+    @contextmanager
+    def stopped(self, function, *arguments):
+        """Run a function in a thread up to the gate, and let it end after the block."""
+        future = self._threads.submit(function, *arguments)
+        assert self.gate.is_reached.wait(SECONDS), future.result(0)
+        yield
+        assert not future.done()
+        self.gate.open()
+        future.result(SECONDS)
+
+    def finish(self, function, *arguments):
+        self._threads.submit(function, *arguments).result(SECONDS)
+
+    def queue(self, function, *arguments):
+        """Run a function in a thread until it waits for its turn."""
+        future = self._threads.submit(function, *arguments)
+        assert self._queued.acquire(timeout=SECONDS) and not future.done()
+        return future
+
+
+@pytest.fixture
+def site(request, shared_nodes, tmp_path, monkeypatch):
+    if getattr(request, "param", "") == "embedded":
+        location = request.getfixturevalue("db_address")
+    else:
+        Catalog([shared_nodes.addresses]).create([name := next(_names)])
+        location = f"{shared_nodes.addresses}/{name}"
+    with Site(location, tmp_path / "blobs", monkeypatch) as site:
+        yield site
+
+
+@pytest.mark.parametrize("site", ["cluster", "embedded"], indirect=True)
+@pytest.mark.parametrize("api", PARALLEL_APIS)
+def test_a_save_passes_a_commit_that_waits_for_a_slow_resource(site, api, rng):
+    site.open(PARALLEL_APIS[api])
+    phases = itertools.product(["tpc_begin", "commit", "tpc_vote", "tpc_finish"], ["", "~"], [10, LARGE_BYTES])
+    for number, (phase, key, size) in enumerate(phases):
+        site.gate, value = Gate(), rng.randbytes(size)
+        with site.stopped(site.save, "a", value, SlowResource(site.gate, phase, key)):
+            site.finish(site.save, "b", number)
+            assert site.read("b") == number
+        assert site.read("a") == value
+
+
+@pytest.mark.parametrize("api", PARALLEL_APIS)
+def test_a_save_passes_an_upload(site, api, monkeypatch, shared_nodes):
+    """The node withholds its responses to the chunks, as if the link were slow."""
+    site.open(PARALLEL_APIS[api])
+    withheld, add_chunk = [], UploadScheduler.add_chunk
+
+    def withhold(*arguments):
+        withheld.append(arguments)
+        site.gate.is_reached.set()
+
+    def resume():
+        monkeypatch.setattr(UploadScheduler, "add_chunk", add_chunk)
+        for arguments in withheld:
+            add_chunk(*arguments)
+
+    monkeypatch.setattr(UploadScheduler, "add_chunk", withhold)
+    with site.stopped(site.save, "a", Blob(bytes(3 * BLOB_CHUNK_BYTES))):
+        site.finish(site.save, "b", Blob(b"small"))
+        site.gate.open = lambda: shared_nodes.call(resume)
+
+
+@pytest.mark.parametrize("api", PARALLEL_APIS)
+def test_large_transactions_run_one_at_a_time(site, api, rng):
+    site.open(PARALLEL_APIS[api])
+    first, second = rng.randbytes(LARGE_BYTES), rng.randbytes(LARGE_BYTES)
+    with site.stopped(site.save, "a", first, SlowResource(site.gate, "tpc_vote", "~")):
+        waiting = site.queue(site.save, "b", second)
+        site.finish(site.save, "c", "small")
+        assert site.read("b") is None
+    waiting.result(SECONDS)
+    assert [site.read(key) for key in "abc"] == [first, second, "small"]
+
+
+@pytest.mark.parametrize("api", SERIAL_APIS)
+def test_tpc_begin_blocks_under_an_unknown_wrapper(site, api):
+    site.open(SERIAL_APIS[api])
+    with site.stopped(site.save, "a", 1, SlowResource(site.gate, "commit", "~")):
+        waiting = site.queue(site.save, "b", 2)
+    waiting.result(SECONDS)
+    assert [site.read(key) for key in "ab"] == [1, 2]
+
+
+@pytest.mark.parametrize("site", ["embedded"], indirect=True)  # a named database refuses its random oids
+def test_threads_commit_through_a_demo_storage(site):
+    site.open(lambda storage: ZODB.DB(DemoStorage(base=MappingStorage(), changes=storage)))
+    with ThreadPoolExecutor(3) as threads:
+        list(threads.map(lambda key: [site.save(key, number) for number in range(20)], "abc"))
+    assert [site.read(key) for key in "abc"] == [19] * 3
+
+
+def commit_raw(storage, tid, before_vote=tuple):
+    metadata = TransactionMetaData()
+    storage.tpc_begin(metadata, tid)
+    storage.store(storage.new_oid(), z64, zodb_pickle(MinPO(1)), "", metadata)
+    before_vote()
+    storage.tpc_vote(metadata)
+    return storage.tpc_finish(metadata)
+
+
+@pytest.mark.parametrize("has_database", [False, True])
+def test_restores_from_several_threads_commit_in_the_order_of_their_beginnings(site, has_database):
+    if has_database:
+        site.open(ZODB.DB)
+    tids = [p64(int.from_bytes(site.storage.lastTransaction()) + number) for number in (1, 2, 3, 4)]
+    with site.stopped(commit_raw, site.storage, tids[0], site.gate.stop):
+        waiting = [site.queue(commit_raw, site.storage, tid) for tid in tids[1:]]
+    assert [each.result(SECONDS) for each in waiting] == tids[1:]
+
+
+def test_tpc_begin_blocks_without_a_database(site):
+    with site.stopped(commit_raw, site.storage, None, site.gate.stop):
+        waiting = site.queue(commit_raw, site.storage, None)
+    assert waiting.result(SECONDS) == site.storage.lastTransaction()
+
+
+def test_a_save_waits_for_a_copy_which_it_would_make_too_old(site):
+    site.open(ZODB.DB)
+    source = MappingStorage()
+    for oid in (p64(1 << 30), p64(1 << 31)):
+        source.tpc_begin(metadata := TransactionMetaData())
+        source.store(oid, z64, zodb_pickle(MinPO(1)), "", metadata)
+        source.tpc_vote(metadata)
+        last_copied = source.tpc_finish(metadata)
+    iterator = source.iterator
+    source.iterator = lambda *arguments: (site.gate.stop(), iterator(*arguments))[1]
+    with site.stopped(site.storage.copyTransactionsFrom, source):
+        waiting = site.queue(site.save, "a", 1)
+    waiting.result(SECONDS)
+    assert site.storage.getTid(p64(1 << 31)) == last_copied and site.read("a") == 1
+
+
+@pytest.mark.parametrize("obstacle", ["no leader", "closed"])
+def test_a_queued_commit_fails_without_waiting_for_each_commit_ahead(site, monkeypatch, obstacle):
+    monkeypatch.setattr(exclusive, "POLL_INTERVAL_SECONDS", 0.01)
+    site.storage.tpc_begin(TransactionMetaData())
+    waiting = site.queue(site.storage.tpc_begin, TransactionMetaData())
+    if obstacle == "closed":
+        site.storage.close()
+    else:
+        site.storage.cluster.wait_timeout = 0.05
+        monkeypatch.setattr(type(site.storage.cluster.context.table), "can_reach_leader", lambda self: False)
+    assert isinstance(waiting.exception(SECONDS), ClientDisconnected)
