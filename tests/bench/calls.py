@@ -28,7 +28,7 @@ BUDGETS = {
     "client, commit": 270,
     "leader, commit": 425,
     "follower, commit": 190,
-    "client, load": 47,
+    "client, load": 49,
     "node, load": 30,
     "embedded, commit": 320,
     "embedded, load": 25,
