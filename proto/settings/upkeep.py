@@ -53,14 +53,15 @@ def is_option_relevant(option: str, *, is_learner: bool) -> bool:
     return not is_learner or option in ("blob-store", "offload-after")
 
 
-def select_collectable(names: Mapping[int, str], chosen: Collection[str]) -> set[str]:
+def select_collectable(names: Mapping[int, str], chosen: Collection[str], *, is_scoped: bool = False) -> set[str]:
     """Return the databases in which a scheduled pack may collect garbage, given all their `names` by number.
 
     Imported references between databases leave no keep-garbage mark. Unless the cluster has only its default
     database and those of checks, the operator must therefore have `chosen` a database by name, or all with "*".
+    That also holds if the caller `is_scoped`, and so may not see every database.
     """
     counted = [number for number, name in names.items() if not number or name not in CHECK_DATABASES]
-    allows_all = "*" in chosen or counted == [0]
+    allows_all = "*" in chosen or (counted == [0] and not is_scoped)
     return {
         name
         for number, name in names.items()
