@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Set
 from contextlib import contextmanager, suppress
 from functools import partial
@@ -14,7 +13,7 @@ from raftstorage.client.objects.changes.commit_plan import CommitPlan, PendingRe
 from raftstorage.client.objects.error_context import MEMBERS_STEP, find_route, format_object, format_route
 from raftstorage.client.objects.history.entries import undo_id
 from raftstorage.client.objects.indexes.audit import audit
-from raftstorage.client.objects.indexes.replay import INDEX_RETRY_TIMEOUT_SECONDS, StoredMember, plan_indexes
+from raftstorage.client.objects.indexes.replay import IndexRetries, StoredMember, plan_indexes
 from raftstorage.client.objects.interfaces import DatabaseContext, ObjectReader
 from raftstorage.client.objects.mvcc import Snapshot, current_serial
 from raftstorage.client.objects.records.classes import ClassResolver
@@ -275,7 +274,7 @@ def vote_undo(database: DatabaseContext, snapshot: Snapshot, data: Any, tids: Ma
         members.append(StoredMember(oid, record or None, now))
         if record and not may_have_blob(record):
             undone.append(oid)
-    began = time.monotonic()
+    retries = IndexRetries()
     while True:
         with _refusing():
             plan, indexes = plan_indexes(database, members, stored, past, undone, deleted)
@@ -283,7 +282,7 @@ def vote_undo(database: DatabaseContext, snapshot: Snapshot, data: Any, tids: Ma
             plan.send(storage, data)
             return indexes.union(storage.tpc_vote(data) or ())
         except POSException.ConflictError as error:
-            if error.oid not in indexes or time.monotonic() - began > INDEX_RETRY_TIMEOUT_SECONDS:
+            if error.oid not in indexes or not retries.try_take():
                 raise
         storage.discard_pending(indexes, data)
 

@@ -6,6 +6,7 @@ it, because it does not revert index records.
 
 from __future__ import annotations
 
+import time
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, NamedTuple
 
@@ -31,6 +32,22 @@ from raftstorage.client.zodb import POSException
 
 #: How long a commit retries after index conflicts. The ConflictError is then raised, and `db.run` can retry it.
 INDEX_RETRY_TIMEOUT_SECONDS = 10.0
+#: The retries that a commit gets in any case. The time may have gone into an upload or a wait for another thread,
+#: and a commit that another thread had already sent can outdate the first retry.
+MIN_INDEX_RETRIES = 3
+
+
+class IndexRetries:
+    """Limits the retries of one commit after index conflicts."""
+
+    def __init__(self) -> None:
+        self._began = time.monotonic()
+        self._count = 0
+
+    def try_take(self) -> bool:
+        """Count a retry, and return whether it is allowed."""
+        self._count += 1
+        return self._count <= MIN_INDEX_RETRIES or time.monotonic() - self._began <= INDEX_RETRY_TIMEOUT_SECONDS
 
 
 class StoredMember(NamedTuple):

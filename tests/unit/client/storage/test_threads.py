@@ -12,10 +12,15 @@ from contextlib import ExitStack, closing, contextmanager
 
 import pytest
 import ZODB
+from persistent import Persistent
 from persistent.mapping import PersistentMapping
 from raftstorage.client import ClientDisconnected, ClientStorage
 from raftstorage.client import open as open_database
 from raftstorage.client.cluster.catalog import Catalog
+from raftstorage.client.collections import Collection
+from raftstorage.client.objects import transaction as changes
+from raftstorage.client.objects.history import undo
+from raftstorage.client.objects.indexes import replay
 from raftstorage.client.storage.commit import exclusive, tpc
 from raftstorage.node.transactions.uploads import UploadScheduler
 from raftstorage.proto import BLOB_CHUNK_BYTES
@@ -62,12 +67,22 @@ class OneCommitHexStorage(HexStorage):
     """A subclass may add state to a wrapper that has none."""
 
 
+class OneCommitStorage(ClientStorage):
+    """A subclass may add state to the storage itself."""
+
+
+def open_subclass(storage):
+    storage.__class__ = OneCommitStorage
+    return ZODB.DB(storage)
+
+
 PARALLEL_APIS = {"ZODB.DB": ZODB.DB, "open": open_database, "zlib": lambda storage: ZODB.DB(ZlibStorage(storage))}
 SERIAL_APIS = {
     "proxy": lambda storage: ZODB.DB(OneCommitWrapper(storage)),
     "proxy over zlib": lambda storage: ZODB.DB(OneCommitWrapper(ZlibStorage(storage))),
     "zlib over proxy": lambda storage: ZODB.DB(ZlibStorage(OneCommitWrapper(storage))),
-    "subclass": lambda storage: ZODB.DB(OneCommitHexStorage(storage)),
+    "subclass of a wrapper": lambda storage: ZODB.DB(OneCommitHexStorage(storage)),
+    "subclass of the storage": open_subclass,
 }
 
 
@@ -213,6 +228,71 @@ def test_threads_commit_through_a_demo_storage(site):
     with ThreadPoolExecutor(3) as threads:
         list(threads.map(lambda key: [site.save(key, number) for number in range(20)], "abc"))
     assert [site.read(key) for key in "abc"] == [19] * 3
+
+
+class Member(Persistent):
+    def __init__(self, number):
+        self.number = number
+
+
+def open_collection(site):
+    site.open(open_database)
+    with site.db.transaction() as connection:
+        connection.root()["members"] = Collection(Member, key="number")
+    add_member(site, 0)
+
+
+def add_member(site, number):
+    with site.db.transaction() as connection:
+        connection.root()["members"].add(Member(number))
+
+
+def list_members(site):
+    with site.db.transaction() as connection:
+        return sorted(member.number for member in connection.root()["members"])
+
+
+def outdate_indexes(site):
+    """Split the index's only bucket, which no concurrent change can be merged with."""
+    with site.db.transaction() as connection:
+        connection.root()["members"].update(map(Member, range(100, 400)))
+
+
+def add_member_late(site, number):
+    with site.db.transaction() as connection:
+        connection.root()["members"].add(Member(number))
+        site.finish(outdate_indexes, site)
+
+
+@pytest.mark.parametrize("site", ["cluster", "embedded"], indirect=True)
+@pytest.mark.parametrize("is_undo", [False, True])
+def test_only_the_writers_of_a_collection_wait_for_a_recomputation_of_its_indexes(site, monkeypatch, is_undo):
+    """If they did not wait, they could outdate a slow recomputation until its commit gives up."""
+    open_collection(site)
+    monkeypatch.setattr(tpc, "MAX_PARALLEL_BYTES", 1 << 30)
+    steps = [lambda: site.finish(outdate_indexes, site)] * is_undo + [site.gate.stop]
+
+    def plan_slowly(*arguments):
+        plan = replay.plan_indexes(*arguments)
+        if steps:
+            steps.pop(0)()
+        return plan
+
+    monkeypatch.setattr(undo if is_undo else changes, "plan_indexes", plan_slowly)
+    slow = (site.db.undo, site.storage.lastTransaction()) if is_undo else (add_member_late, site, 1)
+    with site.stopped(*slow):
+        waiting = site.queue(add_member, site, 2)
+        site.finish(site.save, "a", "unrelated")
+    waiting.result(SECONDS)
+    assert list_members(site) == [*([] if is_undo else [0, 1]), 2, *range(100, 400)]
+
+
+def test_indexes_are_recomputed_after_an_upload_or_a_wait_that_took_all_the_time(site, monkeypatch):
+    open_collection(site)
+    monkeypatch.setattr(tpc, "MAX_PARALLEL_BYTES", 1 << 30)
+    monkeypatch.setattr(replay, "INDEX_RETRY_TIMEOUT_SECONDS", -1)
+    add_member_late(site, 1)
+    assert list_members(site) == [0, 1, *range(100, 400)]
 
 
 def commit_raw(storage, tid, before_vote=tuple):
