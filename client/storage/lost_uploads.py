@@ -21,6 +21,8 @@ from raftstorage.proto import storage_pb2 as pb
 
 #: How long uploads are kept. The retry first waits for its reservation, and then writes its blobs again.
 RETENTION_SECONDS = 120.0
+#: Each read waits for the GIL twice. Beside busy threads, the small reads of `hashlib.file_digest` take seconds.
+HASH_READ_BYTES = 16 << 20
 
 
 class _LostAttempt(NamedTuple):
@@ -29,8 +31,11 @@ class _LostAttempt(NamedTuple):
 
 
 def _hash_file(path: Path) -> bytes:
-    with path.open("rb") as file:
-        return hashlib.file_digest(file, "sha256").digest()
+    digest = hashlib.sha256()
+    with path.open("rb", buffering=0) as file:
+        while data := file.read(HASH_READ_BYTES):
+            digest.update(data)
+    return digest.digest()
 
 
 class LostUploads:
@@ -76,10 +81,12 @@ class LostUploads:
             discard_uploads(self._cluster, list(unused))
         return reused
 
-    def close(self) -> None:
-        """Discard all uploads. Call this before the cluster is closed."""
-        for contender in self._attempts.copy():
+    def discard_all(self) -> bool:
+        """Discard the uploads of all contenders, and return whether there were any."""
+        attempts = self._attempts.copy()
+        for contender in attempts:
             self._discard(contender)
+        return bool(attempts)
 
     def _discard_expired(self) -> None:
         for contender, attempt in self._attempts.copy().items():

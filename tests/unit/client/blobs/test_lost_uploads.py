@@ -9,9 +9,10 @@ from contextlib import closing
 import pytest
 import ZODB
 from persistent.mapping import PersistentMapping
-from raftstorage.client import ClientStorage
+from raftstorage.client import ClientStorage, QuotaExceeded
 from raftstorage.client import open as open_database
 from raftstorage.client.cluster.calls.blobs import discard_uploads
+from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.client.storage import lost_uploads
 from raftstorage.node.transactions.uploads import UploadScheduler
 from raftstorage.proto import BLOB_CHUNK_BYTES
@@ -25,11 +26,12 @@ FIRST, SECOND = b"1" * SIZE, b"2" * SIZE
 
 
 class Site:
-    def __init__(self, nodes, api, directory):
+    def __init__(self, nodes, api, directory, name=""):
+        self._location = f"{nodes.addresses}/{name}" if name else nodes.addresses
         self._directory = directory
         self._nodes = nodes
         # Without reservations, the rival can overtake every attempt.
-        self.db = api(ClientStorage(nodes.addresses, blob_dir=directory / "own", reservations=False))
+        self.db = api(ClientStorage(self._location, blob_dir=directory / "own", reservations=False))
         self.uploads = set()  # the ids for which the node has received chunks
         with self.db.transaction() as connection:
             connection.root()["shared"] = PersistentMapping()
@@ -54,7 +56,7 @@ class Site:
             connection.root()["shared"]["rival"] = object
 
     def _read_from_the_node(self):
-        storage = ClientStorage(self._nodes.addresses, blob_dir=self._directory / "other")
+        storage = ClientStorage(self._location, blob_dir=self._directory / "other")
         with closing(ZODB.DB(storage)) as db, db.transaction() as connection:
             contents = []
             for blob in connection.root()["shared"]["files"]:
@@ -105,3 +107,21 @@ def test_another_thread_leaves_the_upload_to_the_retry(site):
     with ThreadPoolExecutor(1) as other:
         assert other.submit(site.save, [FIRST]).result() == 1
     assert site.save([FIRST]) == 0
+
+
+def test_a_kept_upload_yields_its_quota_to_another_thread(shared_nodes, tmp_path):
+    catalog = Catalog([shared_nodes.addresses])
+    catalog.create(["limited"])
+    catalog.set_quota("limited", SIZE * 3 // 2)
+    site = Site(shared_nodes, ZODB.DB, tmp_path, "limited")
+    with closing(site.db), ThreadPoolExecutor(1) as other:
+        site.save([FIRST], loses=True)
+        other.submit(site.save, [SECOND]).result()
+        with pytest.raises(QuotaExceeded):
+            site.save([FIRST])
+
+
+def test_files_that_differ_after_the_first_read_are_not_equal(site, monkeypatch):
+    monkeypatch.setattr(lost_uploads, "HASH_READ_BYTES", SIZE - 1)
+    site.save([FIRST], loses=True)
+    assert site.save([FIRST[:-1] + b"x"]) == 1
