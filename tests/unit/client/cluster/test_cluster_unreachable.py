@@ -60,10 +60,10 @@ def test_a_missing_leader_is_logged_once_per_outage(
     caplog.set_level(logging.INFO)
     for outage in (1, 2):
         mock_cluster.lead(0)
-        wait_for(lambda n=outage: caplog.text.count("nodes know of no leader") >= n, "the warning")
+        wait_for(lambda n=outage: caplog.text.count("node 1, has stepped down") >= n, "the warning")
         mock_cluster.lead(1)
         wait_for(lambda n=outage: caplog.text.count("has a leader again") >= n, "the recovery")
-    assert caplog.text.count("nodes know of no leader") == 2
+    assert caplog.text.count("node 1, has stepped down") == 2
 
 
 def table(leader_id: int = 0) -> ReplicaTable:

@@ -276,7 +276,7 @@ def test_a_write_follows_the_leader_hint() -> None:
 
 def test_without_a_known_leader_each_replica_is_tried() -> None:
     world = FlowDriver()
-    world.table.update_leader(pb.Leader(term=2, node_id=0))
+    world.table.reset_leader()
     requested = []
     send = world.start(world.lead())
     for _ in range(3):
@@ -447,8 +447,8 @@ def test_stale_leader_reports_are_ignored() -> None:
     assert not table.update_leader(pb.Leader(term=2, node_id=2, address="b"))
     assert not table.update_leader(pb.Leader(term=3, node_id=0))
     assert not table.update_leader(pb.Leader(term=3, node_id=1, address="a"))
-    assert table.update_leader(pb.Leader(term=4, node_id=0))
-    assert table.leader() is None
+    assert not table.update_leader(pb.Leader(term=4, node_id=0))
+    assert table.update_leader(pb.Leader(term=4, node_id=2, address="b"))
 
 
 def test_backoff_grows_from_20_to_500_ms() -> None:
