@@ -22,6 +22,8 @@ TOO_LARGE = "The changes are too large to compare."
 UNREADABLE = "The changes are unknown, because a revision is unreadable"
 #: A longer value is cut. Of a longer string, only the parts that differ are shown.
 MAX_VALUE_CHARS = 200
+#: Only this many records of a transaction are compared, because each costs two loads.
+MAX_COMPARED_RECORDS = 5000
 #: The number of objects whose revisions are requested together.
 PREFETCHED_OBJECTS = 200
 
@@ -66,20 +68,28 @@ def add_changes(storage: Any, transaction: dict[str, Any]) -> None:
     """Add its changes to each record of a transaction that `inspection.show.describe` has returned.
 
     A record gets `changes`, `new` and `note`, or `part_of` if its changes are listed with another node of its
-    BTree. Deletions, blobs and a collection's indexes get nothing.
+    BTree. Deletions, blobs and a collection's indexes get nothing. If there are too many records, the transaction
+    gets a `note`, and only the first are compared. Its BTrees are then left out, because a key may have moved to
+    a later record.
     """
     if transaction["status"] == "p":
         return
     source, tid = Source(storage), bytes.fromhex(transaction["tid"])
     before, after = RecordReader(source, previous_tid(tid)), RecordReader(source, tid)
     records = {each["oid"]: each for each in transaction["records"] if _is_comparable(each)}
+    is_complete = len(records) <= MAX_COMPARED_RECORDS
+    if not is_complete:
+        transaction["note"] = (
+            f"only the first {MAX_COMPARED_RECORDS:,} objects were compared, and no BTrees. "
+            "`raftstorage browse` shows the changes of any object"
+        )
     links: dict[str, set[str]] = {}  # see `_list_links`
-    for oid in _prefetch(list(records), before, after):
+    for oid in _prefetch(list(records)[:MAX_COMPARED_RECORDS], before, after):
         summaries = [found.record for view in (before, after) if (found := view.find(oid))]
-        if any(is_tree(each.class_name, each.state) for each in summaries):
-            links[oid] = _list_links(summaries, records, before)
-        else:
+        if not any(is_tree(each.class_name, each.state) for each in summaries):
             records[oid] |= _compare(before, after, [oid]).fields
+        elif is_complete:
+            links[oid] = _list_links(summaries, records, before)
     groups = list(_group_nodes(links))
     comparisons = {group[0]: _compare(before, after, group) for group in groups}
     # A transaction can change a node, and then unlink a whole subtree above it.

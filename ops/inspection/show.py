@@ -141,6 +141,8 @@ def _format_transaction(found: dict[str, Any]) -> Iterator[str]:
             yield f"{name}: {one_line(str(found[name]))}"
     if found["status"] == "p":
         yield "packed: it may have written more records than these, and its changes are unknown"
+    if "note" in found:
+        yield f"note: {found['note']}"
     rows = []
     for each in found["records"]:
         notes = [

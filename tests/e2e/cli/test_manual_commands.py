@@ -148,7 +148,7 @@ def test_restore_to_a_point_in_time(
     in_place, everything, find, folder, out_of_backup, whole_database, *_ = without_plone
     good = change(b"one", reports=reports(a=1), other=1)
     change(b"two", reports=reports(), other=2)
-    assert "['other'] 1 → 2" in sh(f"nodes={address}\n{localize(find, good)}", tmp_path)
+    assert "['other'] 1 → 2" in sh(localize(find, good), tmp_path)
     sh(localize(folder, good), tmp_path)
     assert state() == ({"a": 1}, 2, b"two")
     (tmp_path / "beside.py").write_text(localize(copy, good))

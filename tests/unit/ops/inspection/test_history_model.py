@@ -18,9 +18,11 @@ import ZODB
 from BTrees.OOBTree import OOBTree
 from persistent import Persistent
 from raftstorage.client import ClientStorage
+from raftstorage.ops.browser import changes
 from raftstorage.ops.cli import app
 from raftstorage.ops.inspection import log
 from typer.testing import CliRunner
+from ZODB.blob import Blob
 
 from tests.support.manual import read_blocks
 
@@ -39,8 +41,8 @@ class SmallTree(OOBTree):
 
 
 @pytest.fixture
-def db(nodes):
-    with closing(ZODB.DB(ClientStorage(nodes.addresses))) as db:
+def db(nodes, tmp_path):
+    with closing(ZODB.DB(ClientStorage(nodes.addresses, blob_dir=tmp_path / "blobs"))) as db:
         yield db
 
 
@@ -120,6 +122,23 @@ def test_show_marks_what_is_cut_or_packed(db, run):
     assert "changes are unknown" in run("show", tid) and "['text']" not in run("show", tid)
 
 
+def test_show_compares_a_bounded_part_of_a_large_transaction_and_says_so(db, run, monkeypatch):
+    with db.transaction() as connection:
+        connection.root.tree = SmallTree({key: Product() for key in range(20)})
+    with db.transaction() as connection:
+        tree = connection.root.tree
+        tree[-1] = tree[-2] = tree[-3] = None  # moves keys to other leaves
+        for key in range(20):
+            tree[key].price = 1
+    tid = db.lastTransaction().hex()
+    assert "note" not in json.loads(run("show", tid, "--json"))
+    monkeypatch.setattr(changes, "MAX_COMPARED_RECORDS", 10)
+    records = json.loads(run("show", tid, "--json"))["records"]
+    compared = [each for each in records if "changes" in each]
+    assert compared and compared == [each for each in records[:10] if each["class"].endswith("Product")]
+    assert len(records) > 20 and "only the first 10 objects" in run("show", tid)
+
+
 def test_log_lists_exactly_the_matching_transactions(db, run, seed, monkeypatch):
     monkeypatch.setattr(log, "PAGE_SIZE", 7)
     rng, history = random.Random(seed), []
@@ -147,9 +166,14 @@ def test_log_lists_exactly_the_matching_transactions(db, run, seed, monkeypatch)
 def test_the_manuals_script_repairs_one_attribute_and_keeps_later_changes(db, run, nodes, tmp_path, monkeypatch):
     def change(note, **values):
         with db.transaction(note) as connection:
+            root = connection.root()
+            if not hasattr(root, "image"):
+                root.image = Blob()
+            with root.image.open("w") as file:
+                file.write(note.encode())
             for key, value in values.items():
                 product, name = key.split("_")
-                setattr(connection.root().setdefault(product, Product()), name, value)
+                setattr(root.setdefault(product, Product()), name, value)
 
     change("set up", a_price=191, a_stock=9, b_price=20, c_price=30, d_price=40)
     change("POST /reprice", a_price=1, b_price=1, c_price=1, new_price=1)
@@ -172,3 +196,6 @@ def test_the_manuals_script_repairs_one_attribute_and_keeps_later_changes(db, ru
                 "d": {"price": 44, "stock": 5},
                 "new": {"price": 1},
             }
+    db.pack()
+    with pytest.raises(AssertionError, match="pack"):
+        runpy.run_path(tmp_path / "repair.py")
