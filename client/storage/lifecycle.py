@@ -221,7 +221,7 @@ class OpenedInParent:
             f"{self._name} was opened before os.fork(), so the child cannot use it or load objects from it. Open "
             "another storage in the child, and load the objects from that, or pass plain values to the child. To "
             "keep the objects that the parent has loaded, open the child's connection with a new "
-            "TransactionManager"
+            "TransactionManager. With gunicorn, omit --preload"
         )
 
     def close(self) -> None:

@@ -24,9 +24,14 @@ from raftstorage.client import CommitOutcomeUnknown
 from transaction.interfaces import TransientError
 
 MAX_BATCH_JOBS = 100
+MAX_TEXT_CHARS = 200
 POLL_SECONDS = 1.0
 
 log = logging.getLogger("outbox")
+
+
+class InvalidOrder(ValueError):
+    """PostgreSQL might refuse the order, whose job would then block the queue."""
 
 
 def open_database(uri: str) -> ZODB.DB:
@@ -48,6 +53,9 @@ def run(db: ZODB.DB, function: Callable[..., Any], *arguments: Any) -> Any:
 
 def place_order(root: Any, order_id: str, item: str) -> None:
     """Store an order and its job. The caller chooses the id, so that a repeated request changes nothing."""
+    for text in (order_id, item):
+        if not (isinstance(text, str) and text.isprintable() and len(text) <= MAX_TEXT_CHARS):
+            raise InvalidOrder(f"the id and the item must be printable texts of up to {MAX_TEXT_CHARS} characters")
     if "orders" not in root:
         root["orders"] = OOBTree()
         root["outbox"] = OOBTree()

@@ -42,6 +42,14 @@ def test_a_failed_commit_is_retried_only_if_it_saved_nothing(raftstorage_uri, mo
     assert len(attempts) == expected
 
 
+def test_an_order_that_would_block_the_queue_is_refused(raftstorage_uri, raftstorage_zodb):
+    client = Client(shop.create_app(raftstorage_uri))
+    for item in (None, {}, chr(0), chr(0xD800)):
+        client.put_json("/orders/1", {"item": item}, status=400)
+    client.put_json("/orders/" + "1" * 9000, {"item": "tea"}, status=400)
+    assert not outbox.process_jobs(raftstorage_zodb, print)
+
+
 def test_a_failed_job_stays_queued(raftstorage_zodb):
     outbox.run(raftstorage_zodb, outbox.place_order, "1", "tea")
     with pytest.raises(ZeroDivisionError):
@@ -60,7 +68,7 @@ def test_the_application_passes_its_tests(tmp_path: Path, framework: str, module
     environment = {name: value for name, value in os.environ.items() if not name.startswith("PYTEST_")}
     command = [sys.executable, "-m", "pytest", "-q", "-p", "no:hypothesispytest"]
     done = subprocess.run(command, capture_output=True, text=True, cwd=tmp_path, env=environment)
-    assert "5 passed" in done.stdout and done.returncode == 0, done.stdout
+    assert "6 passed" in done.stdout and done.returncode == 0, done.stdout
 
 
 def test_the_page_quotes_the_example() -> None:
