@@ -12,7 +12,7 @@ interpreter of the checkout to measure, and --baseline that of a checkout to mea
 data.
 
 Times are the medians of the rounds, in seconds. Each round has new databases. The servers' CPU time includes what
-the followers do after the operation has returned.
+the followers do after the operation has returned. The run fails if two systems give different results.
 """
 
 from __future__ import annotations
@@ -24,6 +24,7 @@ import tempfile
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack
 from fnmatch import fnmatch
+from functools import partial
 from pathlib import Path
 from statistics import median
 from typing import NamedTuple
@@ -41,6 +42,8 @@ from tests.support.polling import wait_for
 PEERS = {CLUSTER: (ZEO_SERVER,), EMBEDDED: (FILE, SQLITE)}
 SYSTEMS = (CLUSTER, ZEO_SERVER, EMBEDDED, FILE, SQLITE)
 BASELINE_SUFFIX = ", baseline"
+#: The first system that has run each operation, and its result.
+Results = dict[str, tuple[str, str]]
 
 
 class Cost(NamedTuple):
@@ -85,13 +88,16 @@ class System:
         program = Program(Path(features_client.__file__), name, address, directory, objects, seed, python=python)
         self._client = stack.enter_context(program)
 
-    def measure(self, operation: str) -> Cost:
+    def measure(self, operation: str) -> tuple[Cost, str]:
+        """Return the cost and the result of an operation."""
         self._client.write_line(operation)
         self._client.read_line()
         before = self._read_server_cpu()
         self._client.write_line()
         elapsed, client_cpu = json.loads(self._client.read_line())
-        return Cost(elapsed, client_cpu, self._read_server_cpu() - before)
+        cost = Cost(elapsed, client_cpu, self._read_server_cpu() - before)
+        self._client.write_line()
+        return cost, self._client.read_line()
 
     def _read_server_cpu(self) -> float:
         if self._cluster is not None:
@@ -108,7 +114,16 @@ def add_prerequisites(operations: Sequence[str]) -> list[str]:
     return [name for name in OPERATIONS if name in needed]
 
 
-def measure_system(side: str, python: str, operations: Sequence[str], objects: int, seed: int) -> dict[str, Cost]:
+def check_result(results: Results, operation: str, side: str, result: str) -> None:
+    """Record the first result of an operation, and raise RuntimeError if a later one differs."""
+    first_side, expected = results.setdefault(operation, (side, result))
+    if result != expected:
+        raise RuntimeError(f"{operation} gives {result:.300} in {side}, but {expected:.300} in {first_side}")
+
+
+def measure_system(
+    side: str, python: str, operations: Sequence[str], objects: int, seed: int, results: Results
+) -> dict[str, Cost]:
     """Run those of `operations` that a system has, on a new database."""
     name = side.removesuffix(BASELINE_SUFFIX)
     available = [each for each in operations if name in OPERATIONS[each].systems]
@@ -117,7 +132,10 @@ def measure_system(side: str, python: str, operations: Sequence[str], objects: i
     print(f"Measuring {side} with {objects:,} objects", file=sys.stderr)
     with ExitStack() as stack:
         system = System(stack, name, python, objects, seed)
-        costs = {each: system.measure(each) for each in add_prerequisites(available)}
+        costs = {}
+        for each in add_prerequisites(available):
+            costs[each], result = system.measure(each)
+            check_result(results, each, side, result)
     return {each: costs[each] for each in available}
 
 
@@ -165,9 +183,8 @@ def main(
                 sides[name + BASELINE_SUFFIX] = name + BASELINE_SUFFIX, str(baseline.absolute())
     rows: list[Row] = []
     for size in objects or (5000, 100_000):
-        found = measure_alternately(
-            sides, lambda side, size=size: measure_system(*side, operations, size, seed), rounds
-        )
+        measure = partial(measure_system, operations=operations, objects=size, seed=seed, results={})
+        found = measure_alternately(sides, lambda side, measure=measure: measure(*side), rounds)
         rows += build_rows(found, size)
     print_rows(rows)
 

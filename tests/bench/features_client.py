@@ -1,13 +1,15 @@
 """The client process of `features.py`: `features_client.py SYSTEM ADDRESS DIRECTORY OBJECTS SEED`.
 
 Each line of input names an operation, and is answered with its elapsed and CPU seconds as a JSON list. An
-operation is a generator that prepares, yields `START`, and then does the measured work. This file imports nothing
-from the repository, so that it runs in the environment of any release.
+operation is a generator that prepares, yields `START`, and then does the measured work. It may then yield `STOP`,
+and a result that must be the same in every system. This file imports nothing from the repository, so that it runs
+in the environment of any release.
 """
 
 from __future__ import annotations
 
 import gc
+import hashlib
 import json
 import random
 import resource
@@ -16,6 +18,7 @@ import subprocess
 import sys
 import tempfile
 import time
+import zlib
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
@@ -47,9 +50,13 @@ INTERFACES = {
 FULL_SIZE_OBJECTS = 5000
 OBJECTS_PER_COMMIT, THREADS, MEMBERS_PER_CUSTOMER, REGIONS, WORDS = 500, 8, 20, 12, 5000
 PROGRAMS = Path(sys.executable).parent
+#: Arguments of `find`. Our commands verify blobs, and those of ZODB do not.
+CHECKSUM_FILES = "-type f -exec cksum {} +"
 
-START = None
-Steps = Iterator[None]
+START = STOP = None
+Steps = Iterator[Any]
+#: Libraries draw from the global generator, which would give each system other data.
+rng = random.Random()
 
 
 class Operation(NamedTuple):
@@ -88,7 +95,7 @@ class Client:
         return max(1, count * min(self.objects, FULL_SIZE_OBJECTS) // FULL_SIZE_OBJECTS)
 
     def sample_keys(self, count: int) -> list[int]:
-        return random.sample(range(self.objects), self.scale(count))
+        return rng.sample(range(self.objects), self.scale(count))
 
     def open_storage(self) -> Any:
         if self.system == FILE:
@@ -150,17 +157,26 @@ class Client:
 
 
 def create_item(number: int) -> Any:
-    return PersistentMapping(number=number, text=random.randbytes(random.randrange(50, 250)).hex())
+    return PersistentMapping(number=number, text=rng.randbytes(rng.randrange(50, 250)).hex())
 
 
-def scan_tree(root: Any, objects: int) -> None:
-    assert sum(item["number"] >= 0 for item in root["tree"].values()) == objects
+def sum_numbers(tree: Any) -> int:
+    return sum(item["number"] for item in tree.values())
 
 
-def read_blobs(root: Any) -> None:
+def read_blobs(root: Any) -> Iterator[bytes]:
     for blob in root["blobs"].values():
         with blob.open() as file:
-            assert file.read()
+            yield file.read()
+
+
+def count_records(storage: Any) -> int:
+    return sum(len({record.oid for record in each}) for each in storage.iterator())
+
+
+def list_descriptions(entries: list[Any]) -> list[str]:
+    assert entries
+    return [entry["description"] for entry in entries]
 
 
 def undo_latest(client: Client) -> Steps:
@@ -168,6 +184,9 @@ def undo_latest(client: Client) -> Steps:
     yield START
     client.db.undo(client.db.undoLog(0, 1)[0]["id"])
     transaction.commit()
+    yield STOP
+    root = client.reopen()
+    yield sorted(root), sum_numbers(root.get("tree", {}))
 
 
 @operation()
@@ -179,6 +198,8 @@ def db_load(client: Client) -> Steps:
         if (number + 1) % OBJECTS_PER_COMMIT == 0:
             transaction.commit()
     transaction.commit()
+    yield STOP
+    yield len(client.reopen()["tree"])
 
 
 @operation()
@@ -189,6 +210,8 @@ def db_small_commits(client: Client) -> Steps:
         hot["number"] = number
         transaction.get().note(f"edit {number}")
         transaction.commit()
+    yield STOP
+    yield client.reopen()["hot"]["number"]
 
 
 @operation()
@@ -203,6 +226,8 @@ def db_threads(client: Client) -> Steps:
     yield START
     with ThreadPoolExecutor(THREADS) as pool:
         list(pool.map(commit_repeatedly, range(THREADS)))
+    yield STOP
+    yield [item["number"] for item in client.reopen()["own"]]
 
 
 @operation()
@@ -228,30 +253,38 @@ def db_savepoints(client: Client) -> Steps:
         if count % 5000 == 0:
             transaction.savepoint(optimistic=True)
     transaction.commit()
+    yield STOP
+    yield sum_numbers(client.reopen()["tree"])
 
 
 @operation()
 def db_write_blobs(client: Client) -> Steps:
     root = client.reopen()
-    contents = [random.randbytes(random.randrange(1000, 40_000)) for _ in range(client.scale(200))]
+    contents = [rng.randbytes(rng.randrange(1000, 40_000)) for _ in range(client.scale(200))]
     yield START
     root["blobs"] = PersistentMapping(enumerate(map(Blob, contents)))
     transaction.commit()
+    yield STOP
+    assert list(read_blobs(client.reopen())) == contents
 
 
 @operation("db.write_blobs")
 def db_cold_blobs(client: Client) -> Steps:
     root = client.reopen()
     yield START
-    read_blobs(root)
+    contents = list(read_blobs(root))
+    yield STOP
+    yield list(map(zlib.crc32, contents))
 
 
 @operation("db.write_blobs")
 def db_cached_blobs(client: Client) -> Steps:
-    read_blobs(client.reopen())
+    expected = list(read_blobs(client.reopen()))
     yield START
     for _ in range(10):
-        read_blobs(client.root)
+        contents = list(read_blobs(client.root))
+    yield STOP
+    assert contents == expected
 
 
 @operation()
@@ -259,7 +292,7 @@ def db_write_large_blob(client: Client) -> Steps:
     blob = client.reopen()["large"] = Blob()
     with blob.open("w") as file:
         for _ in range(client.scale(200)):
-            file.write(random.randbytes(1_000_000))
+            file.write(rng.randbytes(1_000_000))
     yield START
     transaction.commit()
 
@@ -269,7 +302,11 @@ def db_cold_large_blob(client: Client) -> Steps:
     root = client.reopen()
     yield START
     with root["large"].open() as file:
-        assert file.read(1)
+        while file.read(1 << 20):  # FileStorage has read nothing when the file opens
+            pass
+        yield STOP
+        file.seek(0)
+        yield hashlib.file_digest(file, "sha256").hexdigest()
 
 
 @operation("db.small_commits")
@@ -277,7 +314,9 @@ def db_history(client: Client) -> Steps:
     oid = client.reopen()["hot"]._p_oid
     yield START
     for _ in range(20):
-        client.db.history(oid, 500)
+        entries = client.db.history(oid, 500)
+    yield STOP
+    yield list_descriptions(entries)
 
 
 @operation("db.small_commits")
@@ -285,7 +324,9 @@ def db_undo_log(client: Client) -> Steps:
     client.reopen()
     yield START
     for _ in range(client.scale(100)):
-        client.db.undoLog(0, 20)
+        entries = client.db.undoLog(0, 20)
+    yield STOP
+    yield list_descriptions(entries)
 
 
 @operation("db.small_commits")
@@ -293,7 +334,9 @@ def db_undo_info(client: Client) -> Steps:
     client.reopen()
     yield START
     for _ in range(10):
-        client.db.undoInfo(0, 20, {"description": b"edit 3"})
+        entries = client.db.undoInfo(0, 20, {"description": b"edit 0"})
+    yield STOP
+    yield list_descriptions(entries)
 
 
 @operation("db.load")
@@ -307,7 +350,9 @@ def db_reopen(client: Client) -> Steps:
 def db_scan(client: Client) -> Steps:
     root = client.reopen()
     yield START
-    scan_tree(root, client.objects)
+    total = sum_numbers(root["tree"])
+    yield STOP
+    yield total
 
 
 @operation("db.savepoints")
@@ -315,22 +360,27 @@ def db_historical_scan(client: Client) -> Steps:
     at = client.reopen()["old"]
     yield START
     with closing(client.db.open(transaction.TransactionManager(), at=at)) as connection:
-        scan_tree(connection.root(), client.objects)
+        total = sum_numbers(connection.root()["tree"])
+    yield STOP
+    assert total == sum(range(client.objects))
 
 
 @operation("db.load")
 def db_random_loads(client: Client) -> Steps:
     tree = client.reopen()["tree"]
     yield START
-    for key in client.sample_keys(2000):
-        tree[key]._p_activate()
+    numbers = [tree[key]["number"] for key in client.sample_keys(2000)]
+    yield STOP
+    yield sum(numbers)
 
 
 @operation("db.load")
 def db_iterator(client: Client) -> Steps:
     client.reopen()
     yield START
-    assert sum(1 for each in client.db.storage.iterator() for _ in each) > client.objects
+    count = count_records(client.db.storage)
+    yield STOP
+    yield count
 
 
 @operation("db.load")
@@ -339,7 +389,8 @@ def db_record_iternext(client: Client) -> Steps:
     yield START
     position = None
     for _ in range(client.scale(2000)):
-        *_, position = client.db.storage.record_iternext(position)
+        *_, data, position = client.db.storage.record_iternext(position)
+        assert data
 
 
 @operation("db.load")
@@ -347,6 +398,8 @@ def db_export_file(client: Client) -> Steps:
     root = client.reopen()
     yield START
     root._p_jar.exportFile(root["tree"]._p_oid, str(client.directory / "tree.zexp")).close()
+    yield STOP
+    yield (client.directory / "tree.zexp").stat().st_size
 
 
 # ---- commands, on the data of ZODB.DB ----------------------------------------------------------------------
@@ -375,8 +428,8 @@ def command_sizes(client: Client) -> Steps:
 
 @operation("db.load")
 def command_verify(client: Client) -> Steps:
-    fstest = [sys.executable, "-m", "ZODB.scripts.fstest", "zeo/Data.fs"]
-    return client.run_command(["verify", *client.cluster], fstest)
+    script = f'"$0" -m ZODB.scripts.fstest zeo/Data.fs && find zeo/blobs {CHECKSUM_FILES}'
+    return client.run_command(["verify", *client.cluster], ["sh", "-c", script, sys.executable])
 
 
 @operation("db.load")
@@ -388,7 +441,8 @@ def command_backup(client: Client) -> Steps:
 
 @operation("command.backup")
 def command_verify_backup(client: Client) -> Steps:
-    return client.run_command(["backup", "verify", "./backup"], [PROGRAMS / "repozo", "-V", "-r", "repozo"])
+    script = f'"$0" -V -r repozo && find repozo/blobs {CHECKSUM_FILES}'
+    return client.run_command(["backup", "verify", "./backup"], ["sh", "-c", script, PROGRAMS / "repozo"])
 
 
 @operation("command.backup")
@@ -402,7 +456,10 @@ def command_restore(client: Client) -> Steps:
 @operation("db.load")
 def command_export(client: Client) -> Steps:
     ours = ["export", "exported/Data.fs", "--blob-dir", "exported/blobs", *client.cluster]
-    return client.run_command(ours, client.convert("zeo", "exported"))
+    yield from client.run_command(ours, client.convert("zeo", "exported"))
+    yield STOP
+    with closing(FileStorage(str(client.directory / "exported/Data.fs"), read_only=True)) as exported:
+        yield count_records(exported), len(list(client.directory.glob("exported/blobs/**/*.blob")))
 
 
 @operation("command.export")
@@ -435,6 +492,8 @@ def db_import_file(client: Client) -> Steps:
     yield START
     root["imported"] = root._p_jar.importFile(str(client.directory / "tree.zexp"))
     transaction.commit()
+    yield STOP
+    yield sum_numbers(client.reopen()["imported"])
 
 
 @operation()
@@ -442,6 +501,8 @@ def db_large_commit(client: Client) -> Steps:
     client.reopen()["copy"] = IOBTree({number: create_item(number) for number in range(client.objects)})
     yield START
     transaction.commit()
+    yield STOP
+    yield len(client.reopen()["copy"])
 
 
 @operation("db.large_commit")
@@ -454,6 +515,9 @@ def db_pack(client: Client) -> Steps:
     client.reopen()
     yield START
     client.db.storage.pack(time.time(), ZODB.serialize.referencesf)
+    yield STOP
+    client.reopen()
+    yield count_records(client.db.storage)
 
 
 @operation("db.load")
@@ -504,13 +568,13 @@ class IndexedOrders:
         )
 
     def sum_by_region(self) -> Any:
-        return self._run(lambda orders: orders.find().group_by("region").sum("total"))
+        return self._run(lambda orders: sorted(orders.find().group_by("region").sum("total").items()))
 
     def search(self, word: str) -> Any:
         return self._run(lambda orders: [each.title for each in orders.search(word)[:20]])
 
     def change(self, number: int) -> None:
-        self._run(lambda orders: setattr(orders[number], "total", random.randrange(10_000)))
+        self._run(lambda orders: setattr(orders[number], "total", rng.randrange(10_000)))
 
     def delete(self, customer: int) -> None:
         self._run(lambda orders: orders.find(customer=customer).delete())
@@ -526,6 +590,9 @@ class SqlOrders:
     def _run(self, statement: str, *values: object) -> Any:
         with self._db:
             return self._db.execute(statement, values).fetchall()
+
+    def _select_titles(self, statement: str, value: object) -> list[str]:
+        return [title for (title,) in self._run(statement, value)]
 
     def create(self) -> None:
         self._db.executescript("""
@@ -543,22 +610,22 @@ class SqlOrders:
             )
 
     def get(self, number: int) -> Any:
-        return self._run("SELECT title FROM orders WHERE number = ?", number)
+        return self._select_titles("SELECT title FROM orders WHERE number = ?", number)[0]
 
     def find(self, customer: int) -> Any:
-        return self._run("SELECT title FROM orders WHERE customer = ?", customer)
+        return self._select_titles("SELECT title FROM orders WHERE customer = ?", customer)
 
     def find_top(self, total: int) -> Any:
-        return self._run("SELECT title FROM orders WHERE total > ? ORDER BY total LIMIT 20", total)
+        return self._select_titles("SELECT title FROM orders WHERE total > ? ORDER BY total LIMIT 20", total)
 
     def sum_by_region(self) -> Any:
-        return self._run("SELECT region, sum(total) FROM orders GROUP BY region")
+        return self._run("SELECT region, sum(total) FROM orders GROUP BY region ORDER BY region")
 
     def search(self, word: str) -> Any:
-        return self._run("SELECT title FROM titles WHERE titles MATCH ? ORDER BY rank LIMIT 20", word)
+        return self._select_titles("SELECT title FROM titles WHERE titles MATCH ? ORDER BY rank LIMIT 20", word)
 
     def change(self, number: int) -> None:
-        self._run("UPDATE orders SET total = ? WHERE number = ?", random.randrange(10_000), number)
+        self._run("UPDATE orders SET total = ? WHERE number = ?", rng.randrange(10_000), number)
 
     def delete(self, customer: int) -> None:
         self._db.execute(
@@ -568,25 +635,38 @@ class SqlOrders:
 
 
 def choose_word() -> str:
-    return f"word{random.randrange(WORDS)}"
+    return f"word{rng.randrange(WORDS)}"
 
 
 def choose_customer(client: Client) -> int:
-    return random.randrange(client.objects) // MEMBERS_PER_CUSTOMER
+    return rng.randrange(client.objects) // MEMBERS_PER_CUSTOMER
 
 
-def repeat_query(client: Client, method: str, count: int, choose: Callable[[], object]) -> Steps:
+def repeat_query(
+    client: Client, method: str, count: int, choose: Callable[[], object], summarize: Callable[[Any], Any] = sorted
+) -> Steps:
+    """`summarize` returns the part of an answer that is the same in every system."""
     query = getattr(client.reopen_orders(), method)
     yield START
+    answers = [query(choose()) for _ in range(client.scale(count))]
+    yield STOP
+    yield list(map(summarize, answers))
+
+
+def repeat_change(client: Client, method: str, count: int, choose: Callable[[], object]) -> Steps:
+    change = getattr(client.reopen_orders(), method)
+    yield START
     for _ in range(client.scale(count)):
-        query(choose())
+        change(choose())
+    yield STOP
+    yield client.reopen_orders().sum_by_region()
 
 
 @operation()
 def open_load(client: Client) -> Steps:
     def create_row(number: int) -> Any:
         title = " ".join(choose_word() for _ in range(4))
-        return number, choose_customer(client), random.randrange(REGIONS), random.randrange(10_000), title
+        return number, choose_customer(client), rng.randrange(REGIONS), rng.randrange(10_000), title
 
     orders = client.reopen_orders()
     orders.create()
@@ -594,11 +674,13 @@ def open_load(client: Client) -> Steps:
     yield START
     while batch := list(islice(rows, 10 * OBJECTS_PER_COMMIT)):
         orders.add(batch)
+    yield STOP
+    yield client.reopen_orders().sum_by_region()
 
 
 @operation("open.load")
 def open_lookups(client: Client) -> Steps:
-    return repeat_query(client, "get", 1000, partial(random.randrange, client.objects))
+    return repeat_query(client, "get", 1000, partial(rng.randrange, client.objects), str)
 
 
 @operation("open.load")
@@ -608,29 +690,31 @@ def open_finds(client: Client) -> Steps:
 
 @operation("open.load")
 def open_ranges(client: Client) -> Steps:
-    return repeat_query(client, "find_top", 100, partial(random.randrange, 10_000))
+    return repeat_query(client, "find_top", 100, partial(rng.randrange, 10_000))
 
 
 @operation("open.load")
 def open_searches(client: Client) -> Steps:
-    return repeat_query(client, "search", 100, choose_word)
+    return repeat_query(client, "search", 100, choose_word, len)  # the rankings differ
 
 
 @operation("open.load")
 def open_sum_by_group(client: Client) -> Steps:
     orders = client.reopen_orders()
     yield START
-    orders.sum_by_region()
+    sums = orders.sum_by_region()
+    yield STOP
+    yield sums
 
 
 @operation("open.load")
 def open_updates(client: Client) -> Steps:
-    return repeat_query(client, "change", 300, partial(random.randrange, client.objects))
+    return repeat_change(client, "change", 300, partial(rng.randrange, client.objects))
 
 
 @operation("open.load")
 def open_deletions(client: Client) -> Steps:
-    return repeat_query(client, "delete", 20, partial(choose_customer, client))
+    return repeat_change(client, "delete", 20, partial(choose_customer, client))
 
 
 def read_clocks() -> tuple[float, float]:
@@ -642,7 +726,7 @@ def read_clocks() -> tuple[float, float]:
 def main(system: str, address: str, directory: str, objects: str, seed: str) -> None:
     with closing(Client(system, address, Path(directory), int(objects))) as client:
         for name in map(str.strip, sys.stdin):
-            random.seed(seed + name)
+            rng.seed(seed + name)
             steps = OPERATIONS[name].run(client)
             next(steps)
             gc.collect()  # the garbage of earlier operations
@@ -651,6 +735,8 @@ def main(system: str, address: str, directory: str, objects: str, seed: str) -> 
             before = read_clocks()
             next(steps, None)
             print(json.dumps([end - start for start, end in zip(before, read_clocks(), strict=True)]), flush=True)
+            sys.stdin.readline()  # the check of the result must not count as the servers' CPU time
+            print(json.dumps(list(steps)), flush=True)
 
 
 if __name__ == "__main__":
