@@ -59,6 +59,16 @@ def test_the_least_recently_used_file_is_evicted_first(
     assert committed_oids(tmp_path / "blobs") == []
 
 
+def test_a_file_is_kept_while_another_process_replaces_it(opened, remote, tmp_path):
+    """The download and the eviction must derive the same lock from the file's name."""
+    one, other = opened(), opened(fetch_checksum=lambda *_: (0, 0))
+    load_in_order(one, 1, 2)
+    remaining = []
+    remote.before = lambda: remaining.append(evict_files(tmp_path / "blobs", 0, one._staging.try_lock, 0))
+    other.load(p64(1), SERIAL)
+    assert remaining == [remote.size]
+
+
 def test_a_locked_file_is_kept_and_an_evicted_open_file_stays_readable(
     opened: Callable[..., BlobDirectory], tmp_path: Path
 ) -> None:

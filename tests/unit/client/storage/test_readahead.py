@@ -379,6 +379,31 @@ def test_historical_snapshot_is_scanned_as_efficiently(
         assert numbers(connection.root()["list"]) == [number if number % step else -1 for number in range(VALUES)]
 
 
+@pytest.mark.parametrize("is_prefetched", [False, True])
+def test_a_historical_batch_needs_a_replica_with_the_latest_commit(
+    filled: Any, open_db: Callable[..., ZODB.DB], monkeypatch: pytest.MonkeyPatch, is_prefetched: bool
+) -> None:
+    """Its records are cached as current, and a lagging replica would not report that they were replaced."""
+    db = open_db()
+    then = db.lastTransaction()
+    with db.transaction() as connection:
+        connection.root()["later"] = True
+    db = open_db()
+    required, read_async = set(), db.storage.cluster.read_async
+
+    def record_request(call: Any, *given: Any, **options: Any) -> None:
+        required.add(call.message.at_least)
+        read_async(call, *given, **options)
+
+    monkeypatch.setattr(db.storage.cluster, "read_async", record_request)
+    with closing(db.open(transaction.TransactionManager(), at=then)) as connection:
+        values = connection.root()["list"]
+        if is_prefetched:
+            db.storage.prefetch([value._p_oid for value in values], next_tid(then))
+        assert numbers(values) == list(range(VALUES))
+    assert required == {db.lastTransaction()}
+
+
 def test_a_historical_load_needs_no_replica_with_the_latest_commit(
     filled: Any, open_db: Callable[..., ZODB.DB], monkeypatch: pytest.MonkeyPatch
 ) -> None:

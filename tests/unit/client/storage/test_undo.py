@@ -16,6 +16,7 @@ from raftstorage.client import ClientStorage
 from raftstorage.client.storage.errors import PackedAway
 from raftstorage.client.storage.history import transaction_reader
 from raftstorage.client.storage.history.snapshot_reader import SnapshotReader
+from raftstorage.proto import storage_pb2 as pb
 from ZODB import POSException, interfaces
 from ZODB.Connection import TransactionMetaData
 from ZODB.FileStorage import FileStorage
@@ -285,6 +286,20 @@ def test_a_pack_overtakes_an_undo(
     with pytest.raises(POSException.UndoError, match="non-undoable"):
         undo(storage, second)
     assert {storage.load(oid) for oid in oids} == {(b"2", second)}
+
+
+def test_an_undo_fails_if_a_listed_record_is_missing(
+    storage: ClientStorage, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The mock listing names an object whose record is lost. An older revision must not stand in for it."""
+    oid = storage.new_oid()
+    first = commit(storage, {oid: (z64, b"1")})
+    second = commit(storage, {storage.new_oid(): (z64, b"2")})
+    listing = pb.CommittedTransaction(tid=second, records=[pb.StoredRecord(oid=oid)])
+    monkeypatch.setattr(SnapshotReader, "iter_transaction", lambda *_, **__: iter([listing]))
+    with pytest.raises(POSException.UndoError):
+        undo(storage, second)
+    assert storage.load(oid) == (b"1", first)
 
 
 # ---- packs -------------------------------------------------------------------------------------------------

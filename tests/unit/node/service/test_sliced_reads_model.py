@@ -10,7 +10,7 @@ from itertools import islice
 
 import pytest
 from raftstorage.node.engine.reads import reader
-from raftstorage.node.engine.types import append_page
+from raftstorage.node.engine.types import PackedError, append_page
 from raftstorage.node.service.reads import handlers, transaction_pages
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tids import next_tid
@@ -71,6 +71,37 @@ def test_time_changes_no_read(request, monkeypatch, spent_share, page_seconds):
                 patch.setattr(transaction_pages, "MAX_PAGE_SECONDS", page_seconds)
                 assert read_everything(engine, seed) == expected
     assert expected[0]
+
+
+def load_singly(engine, oid, before):
+    """Return the data, serial and next serial of a revision. Only the serial is returned for a deletion."""
+    try:
+        revision = engine.reader.load_before(oid, before)
+    except (KeyError, PackedError):
+        revision = None
+    if revision is None or revision.data is None:
+        return revision.serial if revision else b""
+    return revision.data, revision.serial, revision.next_serial or b""
+
+
+def test_a_batch_load_agrees_with_single_loads_in_every_snapshot(rng):
+    """The oracle is `load_before`, which the engine's model checks."""
+    engine, tids, kinds = MemoryEngine(), set(), set()
+    oids = [p64(number) for number in range(100)]
+    for index, command in enumerate(islice(generate_commands(rng, engine), 200), 1):
+        engine.databases.apply([entry(index, command.SerializeToString())])
+        engine.packs.pack_step(1)
+        tids |= {engine.last_tid, next_tid(engine.last_tid)}
+        before = rng.choice(sorted(tids)[-20:])
+        request = pb.LoadMany(oids=oids, before=before, in_columns=True)
+        records = finish(handlers.load_many(engine, request)).records
+        revisions = zip(records.data, records.serials, records.next_serials, strict=True)
+        found = dict(zip(records.oids, revisions, strict=True))
+        kinds |= {"replaced" if each else "current" for each in records.next_serials}
+        kinds |= {"deleted" if each.record.serial else "absent" for each in records.without_data}
+        found |= {each.oid: each.record.serial for each in records.without_data}
+        assert found == {oid: load_singly(engine, oid, before) for oid in oids}
+    assert kinds == {"current", "replaced", "deleted", "absent"}
 
 
 def read_pages(engine, max_bytes):

@@ -105,6 +105,21 @@ def test_thread_safe_reads_match_regular_reads(engine: StoreEngine, rng: random.
     assert fitting > 50
 
 
+@pytest.mark.parametrize("is_fragmented", [False, True])
+@pytest.mark.parametrize("is_restarted", [False, True])
+def test_the_highest_oid_is_not_taken_for_unused(tmp_path: Path, is_fragmented: bool, is_restarted: bool) -> None:
+    engine, identity = RocksEngine(tmp_path / "db"), bytes(16)
+    whole = run(identity, p64(10), [], change(1, 7).SerializeToString())
+    feed(engine, allocate(100), *(in_fragments(identity, 10, change(7), change(1)) if is_fragmented else whole))
+    if is_restarted:
+        engine.flush()
+        engine.close()
+        engine = RocksEngine(tmp_path / "db")
+    assert engine.reader.serials_at([p64(7), p64(8)], p64(10)) == {p64(7): p64(10), p64(8): None}
+    assert not engine.commits.has_serials({p64(7): b""})
+    engine.close()
+
+
 @pytest.mark.parametrize("steps", [600, pytest.param(1500, marks=pytest.mark.thorough)])
 def test_threads_read_consistent_snapshots_during_commits_and_packs(
     steps: int, tmp_path: Path, rng: random.Random
