@@ -436,7 +436,11 @@ def command_verify(client: Client) -> Steps:
 def command_backup(client: Client) -> Steps:
     (client.directory / "repozo").mkdir()
     script = '"$0" -B -F -z -r repozo -f zeo/Data.fs && cp -a zeo/blobs repozo && sync -f repozo'
-    return client.run_command(["backup", "./backup", *client.cluster], ["sh", "-c", script, PROGRAMS / "repozo"])
+    peers = ["sh", "-c", script, PROGRAMS / "repozo"]
+    yield from client.run_command(["backup", "./backup", *client.cluster], peers)
+    yield STOP
+    # Otherwise the later pack would stop at the backup's position.
+    list(client.run_command(["unsubscribe", client.directory / "backup", *client.cluster], ["true"]))
 
 
 @operation("command.backup")
