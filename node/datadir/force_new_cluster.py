@@ -30,7 +30,7 @@ from raftstorage.node.engine.types import Z64, EngineError
 from raftstorage.node.raft.log import Configurations, RaftLog
 from raftstorage.node.raft.membership import Membership, force_single_member
 from raftstorage.node.raft.types import Entry, EntryKind, HardState
-from raftstorage.node.versions import VERSIONS
+from raftstorage.node.versions import VERSIONS, check_directory_level
 from raftstorage.node.wal import Wal
 from raftstorage.proto import OID_SKIP_LEVEL
 from raftstorage.proto import storage_pb2 as pb
@@ -147,12 +147,8 @@ def open_for_recovery(path: Path, *, accepts_loss: bool = False) -> Iterator[Rec
                 )
             if not identity.node_id or not recovery.stopped.last_index:
                 raise DirectoryError(f"cannot recover {path}: the node has not received any data yet")
-            if recovery.stopped.membership.level > VERSIONS.level:
-                raise DirectoryError(
-                    f"{path} belongs to a cluster at feature level {recovery.stopped.membership.level}, "
-                    f"but this software ({VERSIONS.software}) supports feature levels up to "
-                    f"{VERSIONS.level}"
-                )
+            if problem := check_directory_level(path, recovery.stopped.membership.level, VERSIONS):
+                raise DirectoryError(problem)
             yield recovery
     except LogTailLost as error:
         raise LogTailLost(

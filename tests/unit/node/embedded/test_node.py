@@ -18,6 +18,7 @@ import weakref
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -41,6 +42,7 @@ from raftstorage.node.engine.reads.reader import Reader
 from raftstorage.node.engine.types import EngineError
 from raftstorage.node.raft.membership import Membership
 from raftstorage.node.raft.types import Entry, EntryKind, HardState
+from raftstorage.node.versions import FEATURE_LEVEL
 from raftstorage.node.wal import Wal
 from zc.lockfile import LockError
 from ZODB.Connection import TransactionMetaData
@@ -286,13 +288,22 @@ def test_a_member_of_a_larger_cluster_cannot_be_embedded(db_address: str) -> Non
     assert not locked(db_address)
 
 
-def write_membership(address: str, *voters: int) -> None:
+def write_membership(address: str, *voters: int, level: int = 0) -> None:
     """Write a membership to the log only, as if the node was killed before it flushed its database."""
     wal = Wal.open(directory(address) / "log")
     term = max(1, wal.hard_state.term)
-    entry = Entry(term, wal.last_index() + 1, EntryKind.MEMBERSHIP, Membership.initial(voters).encode())
+    membership = replace(Membership.initial(voters), level=level)
+    entry = Entry(term, wal.last_index() + 1, EntryKind.MEMBERSHIP, membership.encode())
     wal.write(HardState(term, 0), [entry])
     wal.close()
+
+
+def test_a_directory_of_a_newer_release_is_refused(db_address: str) -> None:
+    ClientStorage(db_address).close()
+    write_membership(db_address, 1, level=FEATURE_LEVEL + 1)
+    with pytest.raises(EmbeddedError, match="too old"):
+        ClientStorage(db_address).close()
+    assert not locked(db_address)
 
 
 def test_a_node_with_other_members_only_in_its_log_cannot_be_embedded(db_address: str) -> None:
