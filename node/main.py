@@ -142,6 +142,11 @@ def _run(flags: NodeFlags) -> None:
     if flags.check:
         Security.from_options(options)
         sys.stdout.write(f"the options are valid; {_describe_directory(options.directory)}\n")
+        if options.tls is None and not options.insecure:
+            sys.stdout.write(
+                "on Linux, the node will serve only its own account and root. "
+                "If an application or a backup runs under another account, add --tls or --insecure\n"
+            )
         return
     sys.setswitchinterval(SWITCH_INTERVAL_SECONDS)
     raise_open_files_limit()

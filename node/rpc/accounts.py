@@ -65,7 +65,8 @@ class _AccountGuard:
 def _explain_refusal(fact: str) -> str:
     return (
         f"without TLS, the node serves only its own account and root, but the caller {fact}. "
-        "Start the node with --tls, or with --insecure to serve every account of its machine"
+        "Start the node with --tls, or with --insecure to serve every account of its machine. "
+        "For `raftstorage up`, set RAFTSTORAGE_NODE_INSECURE=true instead of --insecure"
     )
 
 

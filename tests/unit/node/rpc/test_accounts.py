@@ -14,6 +14,7 @@ from pathlib import Path
 import grpc
 import pytest
 from raftstorage.client import AccessDenied, ClientStorage
+from raftstorage.node.main import main
 from raftstorage.node.rpc import accounts
 from raftstorage.proto.admin_pb2 import StatusRequest
 from raftstorage.proto.admin_pb2_grpc import AdminStub
@@ -70,8 +71,16 @@ def test_another_account_is_refused_by_default(
     with closing(Nodes(tmp_path, count=1, insecure=way_in == "insecure")) as nodes:
         ClientStorage(nodes.addresses, wait_timeout=SECONDS).close()
         monkeypatch.setattr(dialing, "dial", partial(dial_as_nobody, dialing.dial))
-        with nullcontext() if way_in else pytest.raises(AccessDenied, match=r"--tls.*--insecure"):
+        with nullcontext() if way_in else pytest.raises(AccessDenied, match=r"--tls.*--insecure.*NODE_INSECURE"):
             ClientStorage(nodes.addresses, wait_timeout=SECONDS).close()
+
+
+@pytest.mark.parametrize(("flags", "is_limited"), [([], True), (["--insecure"], False)])
+def test_check_says_whether_other_accounts_will_be_refused(
+    tmp_path: Path, flags: list[str], is_limited: bool, capsys: pytest.CaptureFixture[str]
+) -> None:
+    assert main(["--check", f"--dir={tmp_path}/data", "--id=1", "--member=1=127.0.0.1:7441", *flags]) == 0
+    assert ("--insecure" in capsys.readouterr().out) == is_limited
 
 
 @pytest.mark.integration
