@@ -129,13 +129,13 @@ async def _wait_until_stable(clients: ClientTracker, get_timeout: Callable[[], f
 
 
 def _owner_ids(path: Path) -> tuple[int, int]:
-    """Return the uid and gid that own the database in `path`, or those of the directory if it has no database.
+    """Return the uid and gid that own the database in `path`, or those of the directory if none is visible.
 
     The two can differ, because a database may be created in another user's directory. Raises OSError.
     """
     try:
         found = (path / "lock").stat()
-    except FileNotFoundError:
+    except (FileNotFoundError, PermissionError):
         found = path.stat()
     return found.st_uid, found.st_gid
 
@@ -164,8 +164,8 @@ def permission_hint(path: Path) -> str:
     except KeyError:
         name = str(user)
     return (
-        f". It belongs to user {name}: other users need write permission, and a process of that user "
-        "must have the database open"
+        f". It belongs to user {name}: other users need write permission through the directory's group, "
+        "and a process of that user must have the database open"
     )
 
 

@@ -11,7 +11,9 @@ import pwd
 import queue
 import re
 import shutil
+import subprocess
 import sys
+import tempfile
 import threading
 import time
 import weakref
@@ -558,6 +560,23 @@ def test_another_user_gets_advice_on_permissions(db_address: str, monkeypatch: p
         EmbeddedError, match=f"denied. It belongs to user {pwd.getpwuid(user).pw_name}: .*write permission"
     ):
         ClientStorage(db_address)
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can run a process as another user")
+def test_a_user_who_cannot_enter_the_directory_gets_advice() -> None:
+    # Import first, because the other user may be unable to read the installation.
+    program = (
+        "import os, sys, raftstorage.node.embedded.node\n"
+        "from raftstorage.client import ClientStorage\n"
+        "ClientStorage(sys.argv[1]).close()\n"
+        "os.setgroups([]); os.setgid(65534); os.setuid(65534)\n"
+        "ClientStorage(sys.argv[1])"
+    )
+    with tempfile.TemporaryDirectory(dir="/tmp") as parent:  # other users cannot enter pytest's directories
+        Path(parent).chmod(0o755)
+        command = [sys.executable, "-c", program, f"embedded:{parent}/data"]
+        result = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert re.search(r"EmbeddedError: .*belongs to user root: .*group", result.stderr), result.stderr
 
 
 def test_closing_during_a_commit_does_not_report_the_commit_as_aborted(
