@@ -623,7 +623,7 @@ def _set(future: asyncio.Future[None]) -> None:
 
 
 def _listen_unix(path: Path) -> socket.socket:
-    """Listen on a Unix socket that has the permissions of its directory. Raises PortInUse on failure."""
+    """Listen on a Unix socket that has the group and permissions of its directory. Raises PortInUse on failure."""
     try:
         sock, where = unix_socket(str(path))
     except OSError as error:
@@ -631,7 +631,10 @@ def _listen_unix(path: Path) -> socket.socket:
     try:
         path.unlink(missing_ok=True)  # a stale socket: this process owns the directory now
         sock.bind(where)
-        path.chmod(path.parent.stat().st_mode & 0o666)
+        directory = path.parent.stat()
+        with suppress(OSError):  # this account may not be a member of the group
+            os.chown(path, -1, directory.st_gid, follow_symlinks=False)
+        path.chmod(directory.st_mode & 0o666)
         sock.listen(BACKLOG)
     except OSError as error:
         sock.close()

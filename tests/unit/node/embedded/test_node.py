@@ -579,6 +579,16 @@ def test_a_user_who_cannot_enter_the_directory_gets_advice() -> None:
     assert re.search(r"EmbeddedError: .*belongs to user root: .*group", result.stderr), result.stderr
 
 
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a directory to any group")
+def test_the_group_of_the_directory_can_use_its_socket(db_address: str) -> None:
+    ClientStorage(db_address).close()
+    os.chown(directory(db_address), -1, 65534)
+    directory(db_address).chmod(0o770)
+    with closing(ClientStorage(db_address)):
+        found = (directory(db_address) / "socket").stat()
+    assert (found.st_gid, found.st_mode & 0o777) == (65534, 0o660)
+
+
 def test_closing_during_a_commit_does_not_report_the_commit_as_aborted(
     db_address: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
