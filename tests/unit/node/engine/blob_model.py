@@ -160,7 +160,8 @@ def check_blobs(engine: StoreEngine, model: UploadsModel) -> None:
                 raise AssertionError(f"object {oid.hex()} has a blob that the model does not have")
             whole = (each.blob, len(each.blob), crc(each.blob))
             assert engine.blobs.load_blob(oid, each.serial, 0, 1 << 20) == whole
-            assert engine.blobs.find_blob(oid, each.serial) == (whole if 0 < len(each.blob) <= CHUNK else None)
+            has_one_chunk = 0 < len(each.blob) <= engine.chunk_store.blob_chunk_bytes
+            assert engine.blobs.find_blob(oid, each.serial) == (whole if has_one_chunk else None)
             for start, count in ((1, 3), (CHUNK, CHUNK), (CHUNK - 1, 99), (len(each.blob), 5), (1 << 40, 1)):
                 found = engine.blobs.load_blob(oid, each.serial, start, count)[0]
                 assert found == each.blob[start : start + count]
