@@ -52,7 +52,8 @@ PARAMETERS = {
     for name, command in _walk(typer.main.get_command(app))
 }
 #: Any other parameter needs a row. The argument `database` is passed on as --cluster.
-_NOT_PATHS = """--beside --clients --cluster-domain --command --fullname --host --keep --namespace --note --oid
+_NOT_PATHS = """--beside --clients --cluster-domain --command --description --fullname --host --keep --namespace
+--note --oid
 --other-site --role --shared --site --source --steps --target --tid --time --user address client copy database
 certificates fullname leaving name names new_name number path release settings tids"""
 _NOT_PATH_PLACEHOLDERS = {"DURATION", "N", "NAME", "NAMES", "NUMBER", "SIZE", "TIME"}
