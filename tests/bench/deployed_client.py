@@ -70,12 +70,9 @@ class Client:
 
     @contextmanager
     def _request(self) -> Iterator[Any]:
-        """Yield the root object, between the calls that Zope's publisher makes."""
-        connection = self._db.open()
-        connection.transaction_manager.begin()
-        yield connection.root()
-        connection.transaction_manager.commit()
-        connection.close()
+        """Yield the root object, between the calls that Zope's publisher makes: open, begin, commit and close."""
+        with self._db.transaction() as connection:
+            yield connection.root()
 
     def populate(self) -> None:
         def create_items(count: int) -> list[Any]:
@@ -142,8 +139,10 @@ class Client:
                     root["counter"].change(1)
 
         def count_commits(thread: int) -> int:
-            commit(self._number + thread)  # opens a connection, and loads the objects
-            ready.wait()
+            try:
+                commit(self._number + thread)  # opens a connection, and loads the objects
+            finally:
+                ready.wait()
             count = 0
             while not count or time.perf_counter() < started[0] + seconds:
                 commit(self._number + thread)

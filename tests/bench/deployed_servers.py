@@ -24,7 +24,7 @@ from raftstorage.ops.bench.zeo import zeo_server
 from raftstorage.ops.certificates.authority import local_certificates
 
 from tests.bench.delay import calibrate, delayed, delayed_cluster, delayed_postgresql, measure_round_trip
-from tests.bench.deployed_client import BLOB_DIR
+from tests.bench.deployed_client import BLOB_DIR, MAX_WRITERS
 from tests.bench.harness import cpu_seconds
 from tests.support.mock_bucket import Bucket, serve_bucket
 from tests.support.polling import wait_for
@@ -183,6 +183,7 @@ def start_pgjsonb(testbed: Testbed) -> str:
           blob-temp-dir {BLOB_DIR}
           cache-shared-mb 128
           cache-warm-pct 0
+          pool-max-size {2 * MAX_WRITERS}
         </pgjsonb>
     """
 
