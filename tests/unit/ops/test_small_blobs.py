@@ -31,7 +31,7 @@ CONTENTS = [os.urandom(10_000) for _ in range(12)]
 
 @pytest.fixture
 def downloads(monkeypatch):
-    """The LoadBlob requests that the node receives. A mock keeps the embedded client from reading blobs directly."""
+    """The LoadBlob requests that the node receives. A mock keeps the embedded client from reading directly."""
     monkeypatch.setattr(Blobs, "find_blob", lambda *_: None)
     requests, load_blob = [], TierHandlers.load_blob
     monkeypatch.setattr(TierHandlers, "load_blob", lambda *args: (requests.append(args[1]), load_blob(*args))[1])
