@@ -14,7 +14,7 @@ from raftstorage.proto import storage_pb2 as pb
 from tests.simulation import client, node
 from tests.simulation.simulation import Plan, Simulation
 
-SEEDS = range(6)
+SEEDS = range(6, 12)
 #: Transaction size limits in bytes. Some transactions exceed the smallest.
 LIMITS = (200, 1 << 20, 120)
 MAX_NODES = 5
