@@ -167,7 +167,8 @@ class BlobWorkload:
         )
         for oid in oids:
             ledger.add_carried_blob(work, oid, rng)
-        replicas = client.replicas.table.connected()
+        # The mock of an older node would also change the commits of the client's other threads.
+        replicas = [] if client.has_threads else client.replicas.table.connected()
         older = [(each, each.max_carried_blob_bytes) for each in replicas if rng.random() < 0.15]
         for replica, _ in older:  # a mock of an older release, for which the client uploads the blobs
             replica.max_carried_blob_bytes = 0

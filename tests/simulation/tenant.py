@@ -95,6 +95,7 @@ class Tenant:
     def add_thread(self, client: SimClient, thread: int) -> Workload:
         """Add a workload to a client, without starting it."""
         plan = self._plan
+        client.has_threads = thread > 0
         workload = Workload(
             self._world,
             client,
