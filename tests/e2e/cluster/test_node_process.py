@@ -243,7 +243,8 @@ def test_a_write_that_fails_ends_the_process_with_status_70(node: OneNode, reque
         commit_something(node.address, calls=5)
     _out, err = process.communicate(timeout=SECONDS)
     assert process.returncode == 70
-    assert "fatal: [Errno 27] File too large" in err
+    # Either the log or the database can be the first to write.
+    assert re.search("fatal: .*File too large", err), err
     again = node.start()
     wait_until_leading(node.address)
     commit_something(node.address, calls=1)
