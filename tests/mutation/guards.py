@@ -2,6 +2,9 @@
 
 A guard is a clause or a bound of a condition, a sync, or the order of two writes. If its mutant survives, no test
 depends on that guard alone.
+
+Syncs and writes are recognized by the called function's name, and a simple condition is forced only one way. Only
+the tests that could notice a mutant run: if `<` becomes `<=`, those are the tests in which the operands are equal.
 """
 
 from __future__ import annotations
