@@ -4,6 +4,10 @@
 
 data_dir=/var/lib/raftstorage/node
 export TMPDIR=${TMPDIR:-/var/tmp}    # /tmp may be in memory
+if [ ! -e admin.env ]; then
+    echo "cannot read admin.env in $PWD. Save your settings in it (docs/operations/production.md#start-the-cluster)" >&2
+    return 1
+fi
 . ./admin.env
 touch store.env; set -a; . ./store.env; set +a
 

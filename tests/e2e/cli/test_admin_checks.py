@@ -194,3 +194,10 @@ def test_a_restore_uses_the_operators_data_directory(machines, tmp_path):
         settings.write(f"data_dir=/{DATA}/log\n")
     assert type_commands(machines, RESTORE[1]) == (0, "")
     assert len(list(tmp_path.glob(f"node-*/{DATA}/log.*"))) == len(ALL_NODES)
+
+
+def test_an_upgrade_restarts_no_node_without_the_operators_settings(machines, tmp_path):
+    (tmp_path / "admin.env").unlink()
+    status, output = type_commands(machines, read_blocks(OPERATIONS, "Upgrade")[1])
+    assert status and "production.md#start-the-cluster" in output, output
+    assert not (tmp_path / "changes").exists()
