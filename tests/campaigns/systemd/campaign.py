@@ -7,12 +7,12 @@ import socket
 import ssl
 from collections.abc import Callable
 
-from tests.campaigns.systemd import failover, procedures, replica
+from tests.campaigns.systemd import failover, procedures, replica, upgrade
 from tests.campaigns.systemd.lab import Lab
 from tests.campaigns.systemd.machines import ALL_NODES, require
-from tests.campaigns.systemd.manual import OPERATIONS, PLONE, UNIT
+from tests.campaigns.systemd.manual import OPERATIONS, PLONE
 from tests.campaigns.systemd.plone import PloneSite
-from tests.campaigns.systemd.procedures import require_three_voters, set_option
+from tests.campaigns.systemd.procedures import set_option
 from tests.support.manual import read_blocks
 
 
@@ -34,12 +34,11 @@ def start_old_site(site: PloneSite) -> None:
 
 
 def deploy(site: PloneSite) -> None:
-    """Install the first release under the new unit, and start the cluster."""
+    """Install the first release by its own manual, and start the cluster."""
     lab = site.machines
-    release = next(iter(lab.checkouts))
-    for number in ALL_NODES:
-        lab.run_on(number, f"[ {release} = new ] || install -D -m 0644 new/{UNIT} {release}/{UNIT}")
-    lab.install_nodes(release, *ALL_NODES)
+    if lab.release == "old":
+        lab.install_admin()
+    lab.install_nodes(lab.release, *ALL_NODES)
     procedures.deploy(lab, with_upkeep=False)
 
 
@@ -63,27 +62,11 @@ def renew(site: PloneSite) -> None:
 
     old, pids = read_issued(), read_pids(lab)
     with site.editing():
-        lab.run_as_admin(*read_blocks(OPERATIONS, "Renew the certificates"))
-        lab.run(read_blocks(PLONE, "Create the database")[-1])
+        lab.run_as_admin(*lab.read_blocks(OPERATIONS, "Renew the certificates"))
+        lab.run(lab.read_blocks(PLONE, "Create the database")[-1])
         require(set(read_issued()).isdisjoint(old), "no new certificates were issued")
         lab.wait_for(lambda: list(map(fetch_certificate, ALL_NODES)) == read_issued(), "the new certificates")
     require(read_pids(lab) == pids, "a node has restarted")
-
-
-def upgrade(site: PloneSite) -> None:
-    """Upgrade one node, roll it back, and upgrade all nodes."""
-    lab = site.machines
-    commands, restart = read_blocks(OPERATIONS, "Upgrade")
-    with site.editing():
-        for number, release in [(1, "new"), (1, "old"), *((number, "new") for number in ALL_NODES)]:
-            show_pid = f"systemctl show -P MainPID raftstorage@{number}"
-            before = lab.run_on(number, show_pid)
-            lab.run_on(number, f"cd {release}\n{commands if release == 'new' else commands.split(' &&')[0]}")
-            lab.run_as_admin(restart.replace("start_node 1", f"start_node {number}"))
-            installed = "/opt/raftstorage/lib/python3*/site-packages/raftstorage/node"
-            lab.run_on(number, f"diff -rq -x __pycache__ {release}/node {installed}")
-            require(lab.run_on(number, show_pid) != before, f"node {number} was not restarted")
-    require_three_voters(lab)
 
 
 def rehearse_failover(site: PloneSite) -> None:
@@ -142,7 +125,7 @@ def list_steps(lab: Lab) -> list[Callable[[PloneSite], None]]:
         replica.count_reads,
         procedures.turn_on_upkeep,
         renew,
-        *[upgrade] * ("old" in lab.checkouts),
+        *(upgrade.STEPS if lab.release == "old" else ()),
         replica.count_reads,
         rehearse_failover,
         try_invalid_option,

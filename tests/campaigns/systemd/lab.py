@@ -1,7 +1,8 @@
 """Five containers with systemd and sshd, and an admin machine, in a network of their own.
 
 A container's disk is an overlay of the cached Debian system, mounted in a namespace that ends with the container.
-The admin machine is only a network namespace: it uses this machine's programs, and the RaftStorage of this Python.
+The admin machine is only a network namespace: it uses this machine's programs, and the RaftStorage of this Python
+unless `install_admin` has installed a release.
 """
 
 from __future__ import annotations
@@ -20,12 +21,11 @@ from pathlib import Path
 import psutil
 
 from tests.campaigns.hosts.network import Hosts, enter_network
-from tests.campaigns.systemd.cache import PLONE_VERSIONS
+from tests.campaigns.systemd.cache import EXTRAS, NODE_VERSIONS, PLONE_VERSIONS
 from tests.campaigns.systemd.limits import Limits, find_memory_hierarchy
 from tests.campaigns.systemd.machines import ALL_NODES, Machines, require
 from tests.campaigns.systemd.manual import PRODUCTION, ROOT
 from tests.campaigns.systemd.site import LOGIN
-from tests.support.manual import read_blocks
 from tests.support.network import own_name
 from tests.unit.ops.backups.real_stores import seaweedfs
 
@@ -59,11 +59,18 @@ class Lab(Machines):
     ) -> None:
         super().__init__(directory)
         self.checkouts = checkouts
+        self.checkout = checkouts.get("old", ROOT)
         self.has_bucket = has_bucket
         self.hosts = Hosts([*CONTAINERS, ADMIN], directory)
         self._root, self._wheels = root, wheels
         self._limits = limits
+        self._programs = Path(sys.executable).parent
         self._cgroups: dict[str, list[Path]] = {}
+
+    @property
+    def release(self) -> str:
+        """The name of the checkout that the operator uses."""
+        return "old" if self.checkout == self.checkouts.get("old") else "new"
 
     def start(self) -> None:
         """Start the machines. Until the lab is closed, the calling thread is in the admin machine's network."""
@@ -83,8 +90,17 @@ class Lab(Machines):
         store = seaweedfs(self.directory / "bucket", self.hosts.ip[ADMIN])
         _, self.store_variables = self.enter_context(store)
 
+    def install_admin(self) -> None:
+        """Install the operator's release on the admin machine, or upgrade to it."""
+        environment = self.directory / "admin-venv"
+        self.run(
+            f"{sys.executable} -m venv {environment} && cd {self.release} && {environment}/bin/pip install -q "
+            f"--upgrade --isolated --no-index -f {self._wheels} -c {NODE_VERSIONS} '.[{','.join(EXTRAS)},zodb]'"
+        )
+        self._programs = environment / "bin"
+
     def install_nodes(self, release: str, *numbers: int) -> None:
-        (commands,) = read_blocks(PRODUCTION, "Install")
+        (commands,) = self.read_blocks(PRODUCTION, "Install")
         for number in numbers:
             self.run_on(number, f"cd {release}\n{commands}")
 
@@ -117,12 +133,16 @@ class Lab(Machines):
         is_cached = cached.exists()
         if is_cached:
             subprocess.run(["cp", "-a", cached, home], check=True)
-        self.run_as(f"root@{SITE}", "useradd -m -s /bin/bash plone; cp -r .ssh new ~plone; chown -R plone: ~plone")
+        copied = [".ssh", *self.checkouts]
+        self.run_as(
+            f"root@{SITE}",
+            f"useradd -m -s /bin/bash plone; cp -r {' '.join(copied)} ~plone; chown -R plone: ~plone",
+        )
         if not is_cached:
             self.run_as(LOGIN, commands)
             copy = self.directory / "home-copy"
             subprocess.run(["cp", "-a", home, copy], check=True)
-            for name in (".ssh", "new"):
+            for name in copied:
                 shutil.rmtree(copy / name)
             copy.rename(cached)
 
@@ -206,7 +226,7 @@ class Lab(Machines):
                     Path(path).rmdir()
 
     def call(self, commands: str) -> tuple[int, str]:
-        path = os.pathsep.join([str(self.directory / "bin"), str(Path(sys.executable).parent), os.defpath])
+        path = os.pathsep.join([str(self.directory / "bin"), str(self._programs), os.defpath])
         # Each call has its own mount namespace.
         script = commands if self.has_bucket else f"mount --bind mnt /mnt\n{commands}"
         variables = {"PATH": path, "COLUMNS": 200}

@@ -10,6 +10,9 @@ from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
+from tests.campaigns.systemd.manual import ROOT
+from tests.support.manual import read_blocks
+
 NODES, REPLICA = (1, 2, 3), 7
 ALL_NODES = (*NODES, REPLICA)
 
@@ -27,6 +30,7 @@ class Machines(ExitStack, ABC):
     """Machines that the admin machine reaches with `ssh`.
 
     Attributes:
+        checkout: The release whose manual and files the operator uses.
         directory: The working directory on the admin machine. Its file `transcript` has all commands.
         store_variables: The bucket's credentials, or none if the backup is a directory.
     """
@@ -39,6 +43,7 @@ class Machines(ExitStack, ABC):
 
     def __init__(self, directory: Path) -> None:
         super().__init__()
+        self.checkout = ROOT
         self.directory = directory
         self.store_variables: dict[str, str] = {}
 
@@ -61,6 +66,10 @@ class Machines(ExitStack, ABC):
     @property
     def has_replica(self) -> bool:
         return (self.directory / f"replica-{REPLICA}.toml").exists()
+
+    def read_blocks(self, page: str, heading: str, language: str = "sh") -> list[str]:
+        """Return the code blocks of a section in the operator's manual."""
+        return read_blocks(str(self.checkout / "docs" / page), heading, language)
 
     def run(self, commands: str) -> str:
         """Type commands on the admin machine, and return their output. Raises CampaignError if one fails."""

@@ -11,7 +11,6 @@ from tests.campaigns.systemd.lab import SITE, Lab
 from tests.campaigns.systemd.machines import require
 from tests.campaigns.systemd.manual import MOVING, PLONE
 from tests.campaigns.systemd.site import Site
-from tests.support.manual import read_blocks
 
 CHECKOUT = "/home/plone/new"
 OLD_PORT, NEW_PORT = 8080, 8081
@@ -31,7 +30,7 @@ generate instance {NEW_PORT}
 venv/bin/runzeo -C zeo.conf > zeo.log 2>&1 &
 export ADMIN_PASSWORD={PASSWORD}
 venv/bin/zconsole run old-instance/etc/zope.conf {CHECKOUT}/helm/examples/plone/create_site.py
-kill $! && wait
+while kill $! 2>/dev/null; do sleep 5; done
 """
 
 
@@ -49,11 +48,12 @@ class PloneSite(Site):
         """Apply the recipe for pip to the second instance, and install the command for the imports."""
         commands = [
             ". venv/bin/activate\n",
-            *read_blocks(PLONE, "Add the package to your project"),
-            *read_blocks(PLONE, "With pip and `mkwsgiinstance`"),
+            *self.machines.read_blocks(PLONE, "Add the package to your project"),
+            *self.machines.read_blocks(PLONE, "With pip and `mkwsgiinstance`"),
         ]
-        self.run("".join(commands).replace("CHECKOUT", CHECKOUT))
-        self.run(read_blocks(MOVING, "Prepare")[0].replace("CHECKOUT", CHECKOUT))
+        checkout = f"/home/plone/{self.machines.release}"
+        self.run("".join(commands).replace("CHECKOUT", checkout))
+        self.run(self.machines.read_blocks(MOVING, "Prepare")[0].replace("CHECKOUT", checkout))
 
     def start(self, variables: str) -> None:
         self._serve("instance", NEW_PORT, variables)
@@ -87,7 +87,9 @@ class PloneSite(Site):
         self.run(f"{variables}{{ flock 9; {command} >> {name}.log 2>&1 & echo $! > {name}.pid; }} 9> {name}.lock")
 
     def _terminate(self, name: str) -> None:
-        self.run(f"kill $(cat {name}.pid); flock {name}.lock true")
+        # ZEO survives a signal that arrives while it writes to its log, as it does when a client has disconnected.
+        kill = f"kill $(cat {name}.pid)"
+        self.run(f"{kill}; until flock -w 30 {name}.lock true; do {kill} || true; done")
 
     def _serve(self, instance: str, port: int, variables: str = "") -> None:
         def is_serving() -> bool:

@@ -15,7 +15,6 @@ from tests.campaigns.systemd.manual import (
     PLONE,
     PRODUCTION,
     QUORUM_LOSS,
-    ROOT,
 )
 from tests.campaigns.systemd.site import Site
 from tests.support.manual import read_blocks
@@ -47,20 +46,25 @@ def read_variables() -> str:
 
 def run_on_zeo_server(site: Site, commands: str) -> None:
     """Type commands in the shell that the guide has prepared."""
-    install, old, _ = read_blocks(MOVING, "Prepare")
+    install, old, _ = site.machines.read_blocks(MOVING, "Prepare")
     site.run(f"{install.splitlines()[-1]}\n{old}{commands}")
 
 
 def save_admin_files(machines: Machines) -> None:
-    machines.save("admin.sh", (ROOT / ADMIN_SCRIPT).read_text())
-    machines.save("admin.env", read_blocks(PRODUCTION, "Start the cluster")[0])
+    settings, _ = machines.read_blocks(PRODUCTION, "Start the cluster")
+    script = machines.checkout / ADMIN_SCRIPT
+    if script.exists():
+        machines.save("admin.sh", script.read_text())
+        machines.save("admin.env", settings)
+    else:  # the manual of 0.15.0 prints the functions after the settings
+        machines.save("admin.sh", settings)
 
 
 def deploy(machines: Machines, *, with_upkeep: bool, further_options: str = "") -> None:
     """Configure and start the cluster on installed machines."""
-    (options,) = read_blocks(PRODUCTION, "Configure the cluster", "toml")
-    share, certificates = read_blocks(PRODUCTION, "Configure the cluster")
-    _, start = read_blocks(PRODUCTION, "Start the cluster")
+    (options,) = machines.read_blocks(PRODUCTION, "Configure the cluster", "toml")
+    share, certificates = machines.read_blocks(PRODUCTION, "Configure the cluster")
+    _, start = machines.read_blocks(PRODUCTION, "Start the cluster")
     options = options if with_upkeep else "".join(options.splitlines(keepends=True)[:-4])
     machines.save("node.toml", choose_backup(machines, options) + machines.timing_options + further_options)
     if machines.store_variables:
@@ -77,12 +81,12 @@ def deploy(machines: Machines, *, with_upkeep: bool, further_options: str = "") 
 
 def create_database(site: Site) -> None:
     """Create the site's database and certificate."""
-    site.machines.run_as_admin("".join(read_blocks(PLONE, "Create the database")))
+    site.machines.run_as_admin("".join(site.machines.read_blocks(PLONE, "Create the database")))
 
 
 def rehearse_move(site: Site) -> None:
     """Rehearse the move."""
-    create, imports, variables, delete_cache, drop = read_blocks(MOVING, "Rehearse the move")
+    create, imports, variables, delete_cache, drop = site.machines.read_blocks(MOVING, "Rehearse the move")
     site.machines.run_as_admin(create)
     run_on_zeo_server(site, imports)
     site.start(variables)
@@ -95,7 +99,7 @@ def rehearse_move(site: Site) -> None:
 
 def move_in(site: Site) -> None:
     """Move the site in."""
-    first, last, verify = read_blocks(MOVING, "Move in")
+    first, last, verify = site.machines.read_blocks(MOVING, "Move in")
     with site.editing():
         run_on_zeo_server(site, first)
     site.stop_old()
@@ -107,7 +111,8 @@ def move_in(site: Site) -> None:
 def turn_on_upkeep(site: Site) -> None:
     """Turn on the backup and packs, and rehearse a restore."""
     machines = site.machines
-    (options,), (commands,) = (read_blocks(OPERATING_PLONE, "Back up and pack", each) for each in ("toml", "sh"))
+    page = OPERATING_PLONE if (machines.checkout / "docs" / OPERATING_PLONE).exists() else PLONE  # as in 0.15.0
+    (options,), (commands,) = (machines.read_blocks(page, "Back up and pack", each) for each in ("toml", "sh"))
     machines.save("node.toml", (machines.directory / "node.toml").read_text() + choose_backup(machines, options))
     with site.editing():
         output = machines.run_as_admin(commands)
@@ -187,8 +192,8 @@ def wait_for_jobs(machines: Machines, since: float, *names: str, max_failures: f
     machines.wait_for(have_succeeded, f"the jobs {names}")
 
 
-def export_blobs(machines: Machines) -> set[bytes]:
+def export_blobs(machines: Machines, database: str = "$nodes/shop") -> set[bytes]:
     """Return all revisions of all blobs that the site's database still stores."""
-    export = "raftstorage export export/Data.fs --blob-dir export/blobs --cluster $nodes/shop"
+    export = f"raftstorage export export/Data.fs --blob-dir export/blobs --cluster {database}"
     machines.run_as_admin(f"rm -rf export; mkdir export; {export}")
     return {path.read_bytes() for path in (machines.directory / "export/blobs").rglob("*.blob")}

@@ -29,7 +29,7 @@ def list_learners(machines: Machines) -> list[int]:
 
 def add_replica(site: Site) -> None:
     """Add a read replica."""
-    commands, _ = read_blocks(*SECTION)
+    commands, _ = site.machines.read_blocks(*SECTION)
     with site.editing():
         site.machines.run_as_admin(commands)
     require(len(list_learners(site.machines)) == 1, "the recipe has ended before the replica joined")
