@@ -1,5 +1,8 @@
 {{- $follow := .Values.follow | default dict }}
 {{- if $follow.site }}
+{{- if and .Values.databases (hasSuffix "/1" $follow.site) (not (contains "://" $follow.site)) }}
+{{- fail (printf "follow.site (%s) names only the default database, but with `databases` the site replicates all of them: remove /1, or unset `databases`" $follow.site) }}
+{{- end }}
 {{- $name := include "raftstorage.fullname" . }}
 {{- $args := list $follow.site (printf "--cluster=%s" (include "raftstorage.addresses" .)) }}
 {{- if .Values.databases }}{{ $args = append $args "--all" }}{{ end }}

@@ -59,6 +59,13 @@ def test_packs_are_scheduled_only_on_request(helm: str) -> None:
     assert words[:4] == ["raftstorage", "pack", "--scheduled", "--days=7"] and words[-1] == "--collect-in=shop"
 
 
+def test_secondary_site_can_follow_only_the_default_database(helm: str) -> None:
+    manifests = parse(template(helm, ["follow.site=there:7441\\,other:7441/1"]))
+    follow = command(task_pod(manifests, "follower")["spec"])
+    assert "there:7441,other:7441/1" in follow
+    assert "--all" not in follow
+
+
 def test_secondary_site_gets_its_databases_from_the_follower(helm: str) -> None:
     manifests = parse(template(helm, FOLLOWING))
     assert ("Job", f"{NAME}-databases") not in manifests
