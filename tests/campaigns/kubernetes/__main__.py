@@ -13,7 +13,7 @@ from typing import Annotated
 import typer
 
 from tests.campaigns.kubernetes import binaries, cgroups, images
-from tests.campaigns.kubernetes.checks import CHECKS, WITH_PLONE, WITH_PREVIOUS
+from tests.campaigns.kubernetes.checks import CHECKS, WITH_PLONE, WITH_PREVIOUS, WITH_PREVIOUS_PLONE
 from tests.campaigns.kubernetes.machine import KUBELET_SYSCTLS
 from tests.support.downloads import download_tool
 from tests.support.helm.charts import pinned_helm
@@ -52,7 +52,11 @@ def main(
     cache.mkdir(parents=True, exist_ok=True)
     programs = binaries.install(cache)
     archives = [images.pause(cache), image.absolute() if image else images.product(cache, base)]
-    for name, users, build in (("plone", WITH_PLONE, images.plone), ("upgrade", WITH_PREVIOUS, images.previous)):
+    for name, users, build in (
+        ("plone", WITH_PLONE, images.plone),
+        ("upgrade", WITH_PREVIOUS, images.previous),
+        ("previous-plone", WITH_PREVIOUS_PLONE, images.previous_plone),
+    ):
         if users.intersection(names or CHECKS):
             archive = cache / f"{name}.tar"
             if not (image and archive.is_file()):

@@ -59,7 +59,7 @@ def check_plaintext(objects: Release, voters: int = 3) -> None:
     release.sh(f"helm install {release.name} {chart} {SMALL} {values}")
     release.wait_ready(voters)
     with release.writer(tls="") as plain:
-        before = _list_containers(release)
+        before = list_containers(release)
         for reuse in ("", "--reuse-values", "--reset-then-reuse-values"):
             assert "1. Upgrade with --set insecure=true" in release.upgrade(
                 "--set image.tag=", reuse=reuse, fails=True
@@ -70,7 +70,7 @@ def check_plaintext(objects: Release, voters: int = 3) -> None:
         release.upgrade(
             f"{first_step} --set nodeSelector.machine=none,spreadVoters=false --timeout 15s", fails=True
         )
-        assert _list_containers(release) == before, "a refused upgrade has restarted a node"
+        assert list_containers(release) == before, "a refused upgrade has restarted a node"
 
         release.upgrade(first_step, reuse="--reuse-values")
         release.wait_ready(voters)
@@ -106,7 +106,7 @@ def _wait_for_commit(acknowledged: list[int]) -> None:
     eventually(lambda: len(acknowledged) > count + 1, "commits")
 
 
-def _list_containers(release: Release) -> dict[str, str]:
+def list_containers(release: Release) -> dict[str, str]:
     return {name: pod["status"]["containerStatuses"][0]["containerID"] for name, pod in release.pods().items()}
 
 
@@ -128,7 +128,7 @@ def check_renewal(objects: Release) -> None:
     """Old certificates are renewed, one is revoked and the CA is replaced, while nothing restarts."""
     release = Release(objects.machine, "renewed")
     release.install(voters=1)
-    before = _list_containers(release)
+    before = list_containers(release)
     application = release.application_pod(
         APPLICATION.replace("ADDRESS", release.service()), f"{release.fullname}-app-tls"
     )
@@ -172,7 +172,7 @@ def check_renewal(objects: Release) -> None:
     with pytest.raises(AccessDenied, match="revoked"):
         release.open(tls=copy)
     release.open().close()
-    assert _list_containers(release) == before
+    assert list_containers(release) == before
     release.delete_with_volumes()
 
 

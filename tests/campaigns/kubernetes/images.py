@@ -19,6 +19,7 @@ from tests.support.released import PREVIOUS
 NAME = f"docker.io/library/raftstorage:{SOFTWARE_VERSION}"
 #: The image tag of the previous release, from which upgrades start.
 PREVIOUS_TAG = "previous"
+PREVIOUS_NAME = f"docker.io/library/raftstorage:{PREVIOUS_TAG}"
 CONTAINERFILE = "ops/image/Containerfile"
 PAUSE = "localhost/pause:1"
 PAUSES = """
@@ -84,25 +85,35 @@ def plone(archive: Path, base: str) -> None:
         for file in files:
             (checkout / file).parent.mkdir(parents=True, exist_ok=True)
             shutil.copy(ROOT / file, checkout / file, follow_symlinks=False)
-        archive.unlink(missing_ok=True)
-        variables = {
-            "PIP_CACHE_DIR": str(Path(name, "pip")),
-            "PIP_QUIET": "1",
-            "BASE": base or _debian(archive.parent),
-            "ARCHIVE": str(archive),
-        }
         # ZEO stands for a site's add-ons, and lets the same image run the site that is moved.
-        script = MOCK_DOCKER + manual.block("-t REGISTRY/plone-site").replace(" Plone ", " Plone ZEO ")
-        subprocess.run(["bash", "-ec", script], cwd=checkout, env=os.environ | variables, check=True)
+        commands = manual.block("-t REGISTRY/plone-site").replace(" Plone ", " Plone ZEO ")
+        _build_plone(checkout, commands, archive, base)
+
+
+def previous_plone(archive: Path, base: str) -> None:
+    """Build the Plone image with the previous release's client, by the manual of that release."""
+    with tempfile.TemporaryDirectory(dir=archive.parent) as name:
+        checkout = extract_previous(Path(name, "checkout"))
+        commands = manual.block("-t REGISTRY/plone-site", str(checkout / "docs/operations/kubernetes.md"))
+        _build_plone(checkout, commands.replace("plone-site:1", f"plone-site:{PREVIOUS_TAG}"), archive, base)
+
+
+def _build_plone(checkout: Path, commands: str, archive: Path, base: str) -> None:
+    archive.unlink(missing_ok=True)
+    variables = {
+        "PIP_CACHE_DIR": str(checkout.parent / "pip"),
+        "PIP_QUIET": "1",
+        "BASE": base or _debian(archive.parent),
+        "ARCHIVE": str(archive),
+    }
+    subprocess.run(["bash", "-ec", MOCK_DOCKER + commands], cwd=checkout, env=os.environ | variables, check=True)
 
 
 def previous(archive: Path, base: str) -> None:
     """Build the image of the previous release from its own Containerfile."""
     with tempfile.TemporaryDirectory(dir=archive.parent) as name:
         checkout = extract_previous(Path(name))
-        _build_product(
-            checkout, checkout / "wheelhouse", f"{NAME.rpartition(':')[0]}:{PREVIOUS_TAG}", archive, base
-        )
+        _build_product(checkout, checkout / "wheelhouse", PREVIOUS_NAME, archive, base)
 
 
 def extract_previous(directory: Path) -> Path:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import glob
 import re
 from pathlib import Path
 
@@ -40,7 +41,9 @@ def inline_values(containing: str) -> Object:
 
 
 def _read(page: str) -> str:
-    return "\n".join(path.read_text() for path in sorted((DOCS / "operations").glob(page)))
+    """Return the text of the pages that match a pattern, which is absolute or relative to docs/operations."""
+    paths = glob.glob(str(DOCS / "operations" / page))  # noqa: PTH207 - Path.glob refuses an absolute pattern
+    return "\n".join(Path(path).read_text() for path in sorted(paths))
 
 
 def _only(found: list[str], containing: str) -> str:
