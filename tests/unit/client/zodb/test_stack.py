@@ -2,6 +2,7 @@
 
 import functools
 import gc
+import tomllib
 import weakref
 from importlib import metadata
 
@@ -13,6 +14,8 @@ from raftstorage.client import ChangeInterrupted, ClientDisconnected
 from raftstorage.client.zodb import stack
 from ZODB.Connection import Connection
 from ZODB.mvccadapter import MVCCAdapterInstance
+
+from tests.support.released import ROOT
 
 SETSTATE = Connection.setstate
 
@@ -95,6 +98,12 @@ def test_a_newer_minor_release_is_reported_once(embedded, monkeypatch, caplog):
         for _ in range(2):
             ZODB.DB(embedded)
         assert [each.partition(" is newer")[0] for each in caplog.messages] == expected, versions
+
+
+def test_the_tests_install_no_release_of_which_the_client_warns():
+    extras = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]
+    for package, (major, minor) in stack.TESTED_RELEASES.items():
+        assert f"{package}<{major}.{minor + 1}" in extras["test-quick"]
 
 
 def test_missing_attribute_is_reported_once_and_not_raised(caplog):
