@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from tests.campaigns.grid.results import REQUESTS, WRONG_DATA, Cell
+from tests.campaigns.grid.results import REQUESTS, ROUND_TRIPS, WRONG_DATA, Cell
 
 
 class Acceptance(NamedTuple):
@@ -27,6 +27,13 @@ ACCEPTED = (
         ("threads",),
         REQUESTS,
         "the process's other threads keep saving during the upload, and their requests are counted",
+        "0.15.0",
+    ),
+    Acceptance(
+        "many-objects",
+        ("threads",),
+        ROUND_TRIPS,
+        "the process's other threads keep saving during the commit, and their round trips are counted",
         "0.15.0",
     ),
 )
