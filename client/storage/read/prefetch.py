@@ -154,8 +154,9 @@ def _get_item(value: Any, key: Any) -> Any:
     """Return `value[key]`, or None if there is no such item."""
     try:
         if _is_mapping(value):
-            # the application may override `get`
-            return value[key] if key in value else None  # noqa: SIM401
+            if key not in value:  # the application may override `get`
+                return None
+            return value[key]
         if isinstance(value, Sequence) and not isinstance(value, LEAF_TYPES):
             return value[key]
     except POSException.POSError:  # do not hide a failure to load an object
