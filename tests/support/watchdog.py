@@ -32,8 +32,10 @@ class Watchdog:
     def pytest_runtest_logfinish(self) -> None:
         self._limits.put(("", None))
 
-    def pytest_unconfigure(self) -> None:
-        self._limits.put(("the exit of the test process", GRACE_SECONDS))
+    def pytest_unconfigure(self, config: pytest.Config) -> None:
+        # An xdist worker waits for the slowest of the others, and its controller kills it if it then hangs.
+        if not hasattr(config, "workerinput"):
+            self._limits.put(("the exit of the test process", GRACE_SECONDS))
 
     def _watch(self) -> None:
         name, seconds = "", None
