@@ -28,7 +28,7 @@ from tests.simulation.admin_calls import AdminCalls
 from tests.simulation.command_line import run_seeds
 from tests.simulation.invariants import InvariantChecker
 from tests.simulation.membership_invariants import is_quorum
-from tests.simulation.mutants.bootstrap import BY_NAME, NEED_EARLY_VOLUME_LOSS
+from tests.simulation.mutants.bootstrap import MUTANTS, NEED_EARLY_VOLUME_LOSS
 from tests.simulation.network import Network
 from tests.simulation.pods import Pod
 from tests.simulation.world import SimLoop, Trace, Violation, World
@@ -133,14 +133,19 @@ class Release:
 
     # ---- the operator --------------------------------------------------------------------------------
 
-    def _start(self, pods: Sequence[Pod]) -> None:
+    def _start(
+        self,
+        pods: Sequence[Pod],
+        start_seconds: Sequence[float] = START_SECONDS,
+        dns_delay_seconds: Sequence[float] = DNS_DELAY_SECONDS,
+    ) -> None:
         """Start the pods in random order, with DNS names that do not resolve at first."""
         for pod in pods:
             pod.should_run = True
-            delay = self._rng.choice(START_SECONDS) * self._rng.random()
+            delay = self._rng.choice(start_seconds) * self._rng.random()
             self.world.after(delay, pod.start)
             for other in self.pods:
-                self._unresolved_until[other, pod] = self.world.now + delay + self._rng.choice(DNS_DELAY_SECONDS)
+                self._unresolved_until[other, pod] = self.world.now + delay + self._rng.choice(dns_delay_seconds)
 
     def _outage(self) -> None:
         """Kill some or all pods and restart them. A minority may lose its volumes."""
@@ -211,7 +216,10 @@ class Release:
 
     def _install(self) -> None:
         founders = self.pods[: self.count]
-        self._start(founders)
+        if self._early:  # all pods must bootstrap before the first election
+            self._start(founders, start_seconds=(0.0,), dns_delay_seconds=(0.0,))
+        else:
+            self._start(founders)
         self.world.run(
             self.world.now + RECOVERY_TIMEOUT_SECONDS, lambda: all(pod.node is not None for pod in founders)
         )
@@ -226,13 +234,19 @@ class Release:
     def _lose_early(self, founders: Sequence[Pod]) -> None:
         """Lose a volume before the membership records directory ids.
 
-        Another pod never hears from the first leader. These two pods are then partitioned from the third.
+        Another pod misses the first leader's commits. These two pods are then partitioned from the third.
         """
         world, rng = self.world, self._rng
         unreachable, *others = rng.sample(founders, 3)
         self._partition([unreachable], RECOVERY_TIMEOUT_SECONDS)
-        world.run(world.now + RECOVERY_TIMEOUT_SECONDS, lambda: len(self.watcher.committed) > 1)
+        world.run(world.now + RECOVERY_TIMEOUT_SECONDS, lambda: any(map(_has_committed_as_leader, others)))
         lost, kept = sorted(others, key=_leads)
+        if rng.random() < 0.5:  # a leader records its voters' ids at once, and those of latecomers periodically
+            lost, unreachable = unreachable, lost
+            self._cuts.clear()
+            self._partition([unreachable], RECOVERY_TIMEOUT_SECONDS)
+            committed = len(self.watcher.committed)
+            world.run(world.now + RECOVERY_TIMEOUT_SECONDS, lambda: len(self.watcher.committed) > committed)
         lost.kill()
         if not self._may_lose(lost):
             return
@@ -244,8 +258,10 @@ class Release:
             kept.start()
             world.run(world.now + RECOVERY_TIMEOUT_SECONDS, lambda: _leads(kept))
             self._partition([unreachable], RECOVERY_TIMEOUT_SECONDS)
+        # A silent pod would delay the empty one until the leader has recorded the directory ids.
+        self._cuts -= {(lost, unreachable), (unreachable, lost)}
         lost.start()
-        world.run(world.now + 1.5)
+        world.run(world.now + 1.5, lambda: lost.node is not None)  # before the leader refills its log
         self._cuts.clear()
         self._partition([kept], rng.choice(PARTITION_SECONDS))
         world.run(world.now + rng.choice(STEP_SECONDS))
@@ -306,7 +322,7 @@ class Release:
                 stack.enter_context(mock.patch.object(module, "connect_admin", self._calls.connect_admin))
             for owner, name, replacement in (
                 (bootstrap, "joining_service", joining_service),
-                (bootstrap, "Wal", SimpleNamespace(open=lambda log: log)),
+                (bootstrap, "Wal", SimpleNamespace(open=lambda log, read_only: log)),
                 (join, "random", self.world.random("pauses")),
                 (identity, "secrets", SimpleNamespace(token_hex=lambda size: names.randbytes(size).hex())),
             ):
@@ -341,8 +357,12 @@ def _leads(pod: Pod) -> bool:
     return pod.node is not None and pod.node.up and pod.node.driver.role is Role.LEADER
 
 
+def _has_committed_as_leader(pod: Pod) -> bool:
+    return pod.node is not None and pod.node.up and pod.node.driver.is_ready_leader
+
+
 def run_one(seed: int, mutant: str = "", trace: Trace | None = None) -> Outcome:
-    with BY_NAME[mutant]() if mutant else nullcontext():
+    with MUTANTS[mutant]() if mutant else nullcontext():
         return Release(seed, trace, early=mutant in NEED_EARLY_VOLUME_LOSS).run()
 
 
@@ -353,4 +373,4 @@ def _totals(outcomes: Sequence[Outcome]) -> str:
 
 if __name__ == "__main__":
     about = "Simulate one Helm release per seed, with pods that start, stop and lose volumes in any order."
-    run_seeds(about, run_one, BY_NAME, _totals)
+    run_seeds(about, run_one, MUTANTS, _totals)

@@ -24,7 +24,7 @@ SEEDS = 1000
 #: The mutants of all simulators, and of the Raft core's random runs.
 ALL_MUTANTS = [
     *BY_NAME.values(),
-    *bootstrap.BY_NAME.values(),
+    *bootstrap.MUTANTS.values(),
     *copies.MUTANTS.values(),
     *lifecycle.BY_NAME.values(),
     *raft.MUTANTS,

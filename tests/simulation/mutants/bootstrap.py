@@ -95,10 +95,8 @@ MUTANTS: dict[str, Callable[[], AbstractContextManager[object]]] = {
         probes_initial_members_only,
         calls_a_node_without_a_leader_empty,
         ignores_observed_directory_ids,
+        answers_for_a_cluster_too_early,
     )
 }
-#: Mutants that the simulator has not caught. A unit test catches them.
-UNCAUGHT = {answers_for_a_cluster_too_early.__name__: answers_for_a_cluster_too_early}
-BY_NAME = MUTANTS | UNCAUGHT
 #: Mutants that need a volume to be lost soon after installation; see `Release`.
 NEED_EARLY_VOLUME_LOSS = frozenset({"ignores_observed_directory_ids", "answers_for_a_cluster_too_early"})
