@@ -241,7 +241,9 @@ class Release:
         self._partition([unreachable], RECOVERY_TIMEOUT_SECONDS)
         world.run(world.now + RECOVERY_TIMEOUT_SECONDS, lambda: any(map(_has_committed_as_leader, others)))
         lost, kept = sorted(others, key=_leads)
-        if rng.random() < 0.5:  # a leader records its voters' ids at once, and those of latecomers periodically
+        # A new leader immediately records the directory ids that it knows. The id of a pod that connects later
+        # stays unrecorded until the next periodic update, so half of the runs lose that pod's volume.
+        if rng.random() < 0.5:
             lost, unreachable = unreachable, lost
             self._cuts.clear()
             self._partition([unreachable], RECOVERY_TIMEOUT_SECONDS)

@@ -154,7 +154,7 @@ def _get_item(value: Any, key: Any) -> Any:
     """Return `value[key]`, or None if there is no such item."""
     try:
         if _is_mapping(value):
-            if key not in value:  # the application may override `get`
+            if key not in value:  # avoid `get`, which the application may override
                 return None
             return value[key]
         if isinstance(value, Sequence) and not isinstance(value, LEAF_TYPES):
