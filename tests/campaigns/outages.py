@@ -22,11 +22,11 @@ import grpc
 import typer
 from raftstorage.client import ClientStorage
 from raftstorage.proto.admin_pb2 import IdentifyRequest
-from raftstorage.proto.admin_pb2_grpc import AdminStub
 from transaction.interfaces import TransientError
 from ZODB.utils import z64
 
 from tests.campaigns.nemesis.clients import Workload
+from tests.support.admin_stub import create_admin_stub
 from tests.support.commits import commit
 from tests.support.helm.charts import PLAINTEXT, Manifests, parse, pinned_helm, template
 from tests.support.helm.pods import Pods, values
@@ -108,7 +108,7 @@ class Release:
     def _assert_rejects_commits(self) -> None:
         for address in self._pods.addresses(PODS):
             with grpc.insecure_channel(address) as channel:
-                AdminStub(channel).Identify(IdentifyRequest(), timeout=SECONDS, wait_for_ready=True)  # type: ignore[no-untyped-call]
+                create_admin_stub(channel).Identify(IdentifyRequest(), timeout=SECONDS, wait_for_ready=True)
         with closing(
             ClientStorage(
                 self._pods.addresses(PODS),

@@ -52,14 +52,13 @@ class DeliveryMonitor:
         if (tids := self._log._tids) and tids != self._applied[-len(tids) :]:
             self._report("has a gap in its invalidation log")
 
-    def publish(self, *, is_leader: bool) -> None:
-        self._publish(is_leader=is_leader)
+    def publish(self) -> None:
+        self._publish()
         last = self._engine.last_tid
         delayed = [session for session in self._log._sessions if session.after_tid < last]
         for session in delayed:
             expects_delay = session in self._notified or session.defers_invalidations
-            # A follower may delay the invalidations of older clients, because the leader sends them immediately.
-            if session.known_tid < last and not expects_delay and (is_leader or session.can_catch_up):
+            if session.known_tid < last and not expects_delay:
                 self._report(f"delays the invalidation of {last.hex()} without having notified the client")
         if delayed and not self._is_timing:
             self._is_timing = True

@@ -11,8 +11,9 @@ from pathlib import Path
 import grpc
 from grpc_health.v1 import health_pb2, health_pb2_grpc
 from raftstorage.ops.local import free_ports
-from raftstorage.proto import PROTOCOL_VERSION, admin_pb2, admin_pb2_grpc, storage_pb2, storage_pb2_grpc
+from raftstorage.proto import PROTOCOL_VERSION, admin_pb2, storage_pb2, storage_pb2_grpc
 
+from tests.support.admin_stub import create_admin_stub
 from tests.support.commands import ForkedProcess
 
 SECONDS = 60.0
@@ -133,4 +134,4 @@ def wait_until_leading(address: str) -> None:
 
 def admin_status(address: str) -> admin_pb2.StatusReply:
     with grpc.insecure_channel(address) as channel:
-        return admin_pb2_grpc.AdminStub(channel).Status(admin_pb2.StatusRequest(), timeout=SECONDS)
+        return create_admin_stub(channel).Status(admin_pb2.StatusRequest(), timeout=SECONDS)

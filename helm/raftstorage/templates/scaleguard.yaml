@@ -29,7 +29,7 @@ spec:
         !has(oldObject.spec.replicas) || object.spec.replicas >= oldObject.spec.replicas
       message: >-
         stopped nodes remain cluster members, so scaling down could lose the quorum. Remove them with
-        helm upgrade {{ .Release.Name }} ... --reuse-values --set replicaCount=N
+        helm upgrade {{ .Release.Name }} ... --reset-then-reuse-values --set replicaCount=N
 ---
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicyBinding

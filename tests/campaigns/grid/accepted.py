@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from tests.campaigns.grid.results import REQUESTS, ROUND_TRIPS, WRONG_DATA, Cell
+from tests.campaigns.grid.results import WRONG_DATA, Cell
 
 
 class Acceptance(NamedTuple):
@@ -18,25 +18,8 @@ class Acceptance(NamedTuple):
     old_version: str = ""
 
 
-#: This includes the requests and round trips that a release adds on purpose. The default `consistency="latest"`
-#: adds a read barrier to each `begin()`, `db.open()` and `db.transaction()`. That needs no entry, because a row
-#: pays it once or twice, and not for each commit.
-ACCEPTED = (
-    Acceptance(
-        "upload",
-        ("threads",),
-        REQUESTS,
-        "the process's other threads keep saving during the upload, and their requests are counted",
-        "0.15.0",
-    ),
-    Acceptance(
-        "many-objects",
-        ("threads",),
-        ROUND_TRIPS,
-        "the process's other threads keep saving during the commit, and their round trips are counted",
-        "0.15.0",
-    ),
-)
+#: This includes the requests and round trips that a release adds on purpose.
+ACCEPTED: tuple[Acceptance, ...] = ()
 
 
 def find_reason(cell: Cell, finding: str, old_version: str) -> str:

@@ -25,7 +25,6 @@ EXCLUSIVE = {
     "dns-cache": operations.check_dns_cache,
     "copied-namespace": copies.check_copied_namespace,
     "plone": plone.check_plone,
-    "plone-old-commands": upgrades.check_plone_old_commands,
     "plone-upgrade": upgrades.check_plone_upgrade,
     "replace-release": replacement.check_replacement,
     "machines": machines.check_machines,
@@ -63,17 +62,15 @@ LANES = (
         "plaintext-single": access.check_single_plaintext_voter,
         "omitted-values": access.check_omitted_values,
         "renewal": access.check_renewal,
-        "enable-tls": upgrades.check_enable_tls,
-        "keep-plaintext": upgrades.check_keep_plaintext,
-        "insecure-release": upgrades.check_insecure_release,
+        "upgrade": upgrades.check_upgrade,
     },
     {"shared-prometheus": alerts.check_shared_prometheus, "alerts": alerts.check_alerts},
 )
 CHECKS = EXCLUSIVE | {name: check for lane in LANES for name, check in lane.items()}
 #: The checks that need the Plone image with the previous release's client.
-WITH_PREVIOUS_PLONE = {"plone-upgrade", "plone-old-commands"}
+WITH_PREVIOUS_PLONE = {"plone-upgrade"}
 #: The checks that start from the previous release's manual.
-UPGRADES = {"enable-tls", "keep-plaintext", "insecure-release", *WITH_PREVIOUS_PLONE}
+UPGRADES = {"upgrade", *WITH_PREVIOUS_PLONE}
 #: The checks that need the Plone image.
 WITH_PLONE = {"plone", "replace-release", "machines", *WITH_PREVIOUS_PLONE}
 #: The checks that need the image of the previous release.

@@ -1,7 +1,6 @@
 """Checks of a release that was set up by the previous version's manual, and is upgraded under load.
 
-Each release is upgraded either by the changelog, or with the commands that the previous manual prints. Its
-backup is then restored, and must have every acknowledged commit.
+Each release is upgraded by the changelog. Its backup is then restored, and must have every acknowledged commit.
 """
 
 from __future__ import annotations
@@ -17,7 +16,6 @@ from raftstorage.proto import SOFTWARE_VERSION
 from raftstorage.proto.transport.tls import client_access
 
 from tests.campaigns.kubernetes import images, manual
-from tests.campaigns.kubernetes.access import list_containers
 from tests.campaigns.kubernetes.api import Object
 from tests.campaigns.kubernetes.machine import eventually
 from tests.campaigns.kubernetes.machines import read_status
@@ -53,54 +51,14 @@ while not os.path.exists("/dev/shm/stop"):
     print("committed", number, flush=True)
     time.sleep(0.25)
 """
-UPGRADE = "helm upgrade objects helm/raftstorage"
-NEW_IMAGE = f"--set image.tag={SOFTWARE_VERSION}"
 
 
-def check_enable_tls(objects: Release) -> None:
-    """A plaintext release with a continuous backup refuses the old commands, and gets TLS in three steps."""
-    old = PlaintextRelease(objects, "encrypted", "--set backup.follow=true")
-    release = old.release
-    with old.run_application("plain"):
-        old.expect_refusal(old.upgrade_command, "1. Upgrade with --set insecure=true")
-        for options in ("", NEW_IMAGE, "-f values.yaml", "--reuse-values"):
-            old.expect_refusal(f"{UPGRADE} {options}", "1. Upgrade with --set insecure=true")
-        old.expect_refusal(f"{UPGRADE} --set insecure=true", "no backup.to")
+def check_upgrade(objects: Release) -> None:
+    """A release with a continuous backup is upgraded by the changelog, while an application commits."""
+    old = ApplicationRelease(objects, "upgraded", "--set backup.follow=true")
+    with old.run_application("application"):
         old.prepare_upgrade()
-        release.sh(f"{_read_upgrade_command()} --set insecure=true")
-        old.wait_for_jobs()
-        old.expect_refusal(f"{_read_upgrade_command()} --set insecure=false", "still connect")
-    with old.run_application("secure", with_tls=True):
-        release.sh(f"{_read_upgrade_command()} --set insecure=false")
-        old.wait_for_jobs()
-    old.expect_lockout()
-    old.restore()
-
-
-def check_keep_plaintext(objects: Release) -> None:
-    """A plaintext release survives the new image in the old chart, and stays plaintext. Its backup is hourly."""
-    old = PlaintextRelease(objects, "unencrypted")
-    release = old.release
-    with old.run_application("plain"):
-        old.prepare_upgrade()
-        release.sh(f"cd previous; {old.upgrade_command.removesuffix(' --wait')}")
-        log = f"kubectl logs {release.fullname}-2 || true"
-        eventually(lambda: "--insecure" in release.sh(log), "the new node to refuse", interval=2)
-        old.wait_for_jobs()
-        release.sh(f"{old.upgrade_command} {manual.span('--set insecure=true,tls.generate')}")
-        old.wait_for_jobs()
-    old.restore()
-
-
-def check_insecure_release(objects: Release) -> None:
-    """The old command is the first step for a release that already has `insecure=true`. Its backup is hourly."""
-    old = PlaintextRelease(objects, "insecure", "--set insecure=true")
-    with old.run_application("plain"):
-        old.prepare_upgrade()
-        assert "WARNING: with insecure=true" in old.release.sh(old.upgrade_command)
-        old.wait_for_jobs()
-    with old.run_application("secure", with_tls=True):
-        old.release.sh(f"{UPGRADE} --reuse-values --set insecure=false --wait")
+        old.release.sh(_read_upgrade_command())
         old.wait_for_jobs()
     old.restore()
 
@@ -116,28 +74,8 @@ def check_plone_upgrade(objects: Release) -> None:
             old.release.sh(_read_upgrade_command())
             old.wait_for_jobs()
         with old.editing("plone"):
-            old.apply_plone(keeps_secret=True)
+            old.apply_plone()
         old.restore()
-
-
-def check_plone_old_commands(objects: Release) -> None:
-    """The Plone example keeps running if its operator ignores the changelog."""
-    old = PloneRelease(objects, "habitual", separateMachines=False, resources={"requests": {"cpu": "50m"}})
-    release = old.release
-    with old.editing("nodes"):
-        old.expect_refusal(f"{UPGRADE} {NEW_IMAGE}", "neither tls.secretName")
-        old.expect_refusal(f"{UPGRADE} -f values.yaml --set tls=null", "neither tls.secretName")
-        release.sh(old.upgrade_command)
-        old.wait_for_jobs()
-        before = list_containers(release)
-        for options in ("", "-f values.yaml"):
-            release.sh(f"{UPGRADE} {options} --wait")
-        assert list_containers(release) == before
-    with old.editing("plone"):
-        old.apply_plone(keeps_secret=False)
-    with old.editing("repaired"):
-        old.apply_plone(keeps_secret=True)
-    old.restore()
 
 
 class PreviousRelease:
@@ -156,8 +94,6 @@ class PreviousRelease:
         self._placeholders = STORE_KEYS | {"NAMESPACE": namespace, "BUCKET": f"backups/{namespace}"}
         self._job_numbers = itertools.count()
         release.machine.tag_image(images.PREVIOUS_NAME, self._software.version())
-        #: The upgrade as the previous manual prints it.
-        self.upgrade_command = manual.span("image.tag=TAG", self._pages, TAG=SOFTWARE_VERSION)
 
     def read_block(self, containing: str) -> str:
         return manual.block(containing, self._pages, PASSWORD=PASSWORD, **self._placeholders).strip()
@@ -174,18 +110,11 @@ class PreviousRelease:
         self.release.sh(f"raftstorage() {{ {program}; }}; cd previous\n{commands}")
 
     def prepare_upgrade(self) -> None:
-        """Test a restore, and check the status. Plaintext without `insecure=true` makes it `degraded`."""
+        """Test a restore, and check the status."""
         self.wait_for_jobs()
         self._run_job("backup-try")
         status = read_status(self.release)
-        assert status.startswith("healthy") or "use --tls, or --insecure" in status, status
-
-    def expect_refusal(self, command: str, reason: str) -> None:
-        before = list_containers(self.release)
-        error = self.release.sh(command, fails=True)
-        assert reason in error, error
-        report(f"{command}\n{error.strip()}")
-        assert list_containers(self.release) == before, "a refused upgrade has restarted a node"
+        assert status.startswith("healthy"), status
 
     def wait_for_jobs(self) -> None:
         """Wait until the backup has every commit that was made before this call."""
@@ -221,11 +150,8 @@ class PreviousRelease:
         values["restore"]["env"]["AWS_ENDPOINT_URL"] = self._endpoint
         return values
 
-    def find_tls(self, release: Release) -> str:
-        raise NotImplementedError
-
     def _list_databases(self) -> list:
-        catalog = Catalog(self.release.service(), client_access(self.find_tls(self.release)))
+        catalog = Catalog(self.release.service(), client_access(self.release.fetch_tls()))
         return list(catalog.list().databases)
 
     def _run_job(self, cronjob: str) -> None:
@@ -234,7 +160,7 @@ class PreviousRelease:
         report(f"{name}: {self.release.job_log(name).strip()}")
 
 
-class PlaintextRelease(PreviousRelease):
+class ApplicationRelease(PreviousRelease):
     """The previous manual's first install, with its backup to a bucket."""
 
     def __init__(self, objects: Release, namespace: str, options: str = "") -> None:
@@ -247,27 +173,15 @@ class PlaintextRelease(PreviousRelease):
         _, install, test = self.read_block("helm test objects").splitlines()
         self.type_commands(f"{create_keys}\n{install} {SMALL} -f values.yaml {options}\n{test}")
 
-    def find_tls(self, release: Release) -> str:
-        secret = release.sh(f"kubectl get secret {release.fullname}-app-tls --ignore-not-found")
-        return release.fetch_tls() if secret else ""
-
     @contextmanager
-    def run_application(self, name: str, *, with_tls: bool = False) -> Iterator[None]:
+    def run_application(self, name: str) -> Iterator[None]:
         """Commit from a pod with the previous version's client. No commit may fail."""
-        self._start_application(name, images.PREVIOUS_NAME, with_tls)
+        self._start_application(name)
         log = f"kubectl logs {name} || true"
         eventually(lambda: "committed" in self.release.sh(log), f"a commit of {name}", interval=2)
         yield
         self.release.sh(f"kubectl exec {name} -- touch /dev/shm/stop || true")
         self._commits[name] = len(re.findall(r"^committed \d+$", self.release.pod_log(name), re.MULTILINE))
-
-    def expect_lockout(self) -> None:
-        """An application that was forgotten in step 2 must say what it lacks, with either client."""
-        for name, image in (("forgotten-old", images.PREVIOUS_NAME), ("forgotten-new", images.NAME)):
-            self._start_application(name, image, with_tls=False)
-            self.release.sh(f"kubectl wait pod/{name} --for=jsonpath={{.status.phase}}=Failed --timeout=5m")
-            report(error := self.release.sh(f"kubectl logs {name} --tail=1"))
-            assert "RAFTSTORAGE_TLS" in error
 
     def restore(self) -> None:
         """The release and its restored backup must both have every acknowledged commit."""
@@ -284,19 +198,16 @@ class PlaintextRelease(PreviousRelease):
         restored.sh(f"kubectl delete namespace {restored.namespace} --wait=false")
 
     def _verify_commits(self, release: Release) -> None:
-        with release.root(tls=self.find_tls(release)) as root:
+        with release.root(tls=release.fetch_tls()) as root:
             for name, count in self._commits.items():
                 assert list(root[name]) == list(range(1, count + 1))
 
-    def _start_application(self, name: str, image: str, with_tls: bool) -> None:
+    def _start_application(self, name: str) -> None:
         pod = self.release.application_pod(APPLICATION.replace("NAME", name), f"{self.release.fullname}-app-tls")
         pod["metadata"]["name"] = name
         (container,) = pod["spec"]["containers"]
-        container["image"] = image
-        if with_tls:
-            container["env"] = [{"name": "RAFTSTORAGE_TLS", "value": "/tls"}]
-        else:
-            del container["volumeMounts"], pod["spec"]["volumes"]
+        container["image"] = images.PREVIOUS_NAME
+        container["env"] = [{"name": "RAFTSTORAGE_TLS", "value": "/tls"}]
         self.release.sh("kubectl apply -f -", stdin=json.dumps(pod))
 
 
@@ -319,28 +230,19 @@ class PloneRelease(PreviousRelease):
         self._site.call("", {"@type": "Folder", "id": "content", "title": "content"})
         self._contents = add_content(self._site, "installed")
 
-    def find_tls(self, release: Release) -> str:
-        return str(release.directory / "previous" / "certs" / "operator")
-
     @contextmanager
     def editing(self, name: str) -> Iterator[None]:
         with edit_pages(self._site, name):
             yield
         self._contents |= add_content(self._site, name)
 
-    def apply_plone(self, *, keeps_secret: bool) -> None:
-        """Apply the new manifest with the new image. Without its Secret, the old pods must keep serving."""
+    def apply_plone(self) -> None:
+        """Apply the new manifest with the new image."""
         release = self.release
         release.sh(manual.block("-t REGISTRY/plone-site").splitlines()[-1])
-        if keeps_secret:
-            release.sh("sed -i 's/objects-raftstorage-app-shop-tls/shop-tls/' helm/examples/plone/*.yaml")
         # The example's sticky sessions would send all editors to one pod.
         release.sh("sed '/sessionAffinity:/d' helm/examples/plone/plone.yaml | kubectl apply -f -")
-        if keeps_secret:
-            release.sh("kubectl rollout status deployment/plone --timeout=10m")
-        else:
-            events = "kubectl get events --field-selector reason=FailedMount | grep pod/plone || true"
-            report(eventually(lambda: release.sh(events), "the new pod to miss its Secret", interval=2))
+        release.sh("kubectl rollout status deployment/plone --timeout=10m")
 
     def restore(self) -> None:
         """Replace the release from its backup, under the same name. Plone must have the same content."""
@@ -349,7 +251,6 @@ class PloneRelease(PreviousRelease):
         before = self._list_content()
         prepare(release, self.read_restore_values())
         release.sh(manual.block("kubectl patch pv "))
-        (release.directory / "certs").symlink_to("previous/certs")
         finish(release)
         assert self._list_content() == before
         assert read_content(self._site) == self._contents

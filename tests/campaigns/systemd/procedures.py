@@ -52,12 +52,8 @@ def run_on_zeo_server(site: Site, commands: str) -> None:
 
 def save_admin_files(machines: Machines) -> None:
     settings, _ = machines.read_blocks(PRODUCTION, "Start the cluster")
-    script = machines.checkout / ADMIN_SCRIPT
-    if script.exists():
-        machines.save("admin.sh", script.read_text())
-        machines.save("admin.env", settings)
-    else:  # the manual of 0.15.0 prints the functions after the settings
-        machines.save("admin.sh", settings)
+    machines.save("admin.sh", (machines.checkout / ADMIN_SCRIPT).read_text())
+    machines.save("admin.env", settings)
 
 
 def deploy(machines: Machines, *, with_upkeep: bool, further_options: str = "") -> None:
@@ -111,8 +107,8 @@ def move_in(site: Site) -> None:
 def turn_on_upkeep(site: Site) -> None:
     """Turn on the backup and packs, and rehearse a restore."""
     machines = site.machines
-    page = OPERATING_PLONE if (machines.checkout / "docs" / OPERATING_PLONE).exists() else PLONE  # as in 0.15.0
-    (options,), (commands,) = (machines.read_blocks(page, "Back up and pack", each) for each in ("toml", "sh"))
+    (options,) = machines.read_blocks(OPERATING_PLONE, "Back up and pack", "toml")
+    (commands,) = machines.read_blocks(OPERATING_PLONE, "Back up and pack", "sh")
     machines.save("node.toml", (machines.directory / "node.toml").read_text() + choose_backup(machines, options))
     with site.editing():
         output = machines.run_as_admin(commands)

@@ -14,8 +14,8 @@ import grpc
 import pytest
 from raftstorage.ops.local import ClusterError, LocalCluster, free_ports
 from raftstorage.proto import admin_pb2 as pb
-from raftstorage.proto import admin_pb2_grpc
 
+from tests.support.admin_stub import create_admin_stub
 from tests.support.commands import ForkedCluster
 from tests.support.membership import (
     SECONDS,
@@ -53,7 +53,7 @@ def single(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
 def refusal(address: str, **change: Any) -> tuple[grpc.StatusCode, str]:
     """Send a membership change to one node, and return the status code and message of its refusal."""
     with grpc.insecure_channel(address) as channel, pytest.raises(grpc.RpcError) as refused:
-        stub: Any = admin_pb2_grpc.AdminStub(channel)  # type: ignore[no-untyped-call]
+        stub: Any = create_admin_stub(channel)
         stub.ChangeMembers(pb.ChangeMembersRequest(**change), timeout=SECONDS)
     return refused.value.code(), refused.value.details() or ""
 

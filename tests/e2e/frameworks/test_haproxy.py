@@ -12,8 +12,9 @@ import pytest
 import ZODB
 from raftstorage.client import ClientStorage
 from raftstorage.ops.local import free_ports
-from raftstorage.proto import admin_pb2, admin_pb2_grpc
+from raftstorage.proto import admin_pb2
 
+from tests.support.admin_stub import create_admin_stub
 from tests.support.manual import read_blocks
 from tests.support.membership import SECONDS, add_member
 
@@ -24,7 +25,7 @@ def find_node(address):
     """Return the id of the node that a new connection reaches, or 0."""
     options = [("grpc.use_local_subchannel_pool", 1)]
     with suppress(grpc.RpcError), grpc.insecure_channel(address, options) as channel:
-        return admin_pb2_grpc.AdminStub(channel).Status(admin_pb2.StatusRequest(), timeout=5).node_id
+        return create_admin_stub(channel).Status(admin_pb2.StatusRequest(), timeout=5).node_id
     return 0
 
 

@@ -36,8 +36,8 @@ def keeps_batching_after_a_catch_up() -> AbstractContextManager[object]:
 def sends_a_batch_only_after_the_next_commit() -> AbstractContextManager[object]:
     original = InvalidationLog.publish
 
-    def publish(self: InvalidationLog, *, is_leader: bool) -> None:
-        original(self, is_leader=is_leader)
+    def publish(self: InvalidationLog) -> None:
+        original(self)
         if self._timer is not None:
             self._timer.cancel()
 

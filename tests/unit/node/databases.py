@@ -11,10 +11,11 @@ import grpc
 import ZODB
 from raftstorage.client import ClientStorage
 from raftstorage.client.cluster.catalog import Catalog
-from raftstorage.proto import PROTOCOL_VERSION, admin_pb2_grpc, storage_pb2_grpc
+from raftstorage.proto import PROTOCOL_VERSION, storage_pb2_grpc
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.transport.channels import CommandAccess
 
+from tests.support.admin_stub import create_admin_stub
 from tests.support.channels import command_channel
 from tests.support.in_process import SECONDS, Nodes
 
@@ -42,7 +43,7 @@ class Hosting(ExitStack):
         return self.enter_context(command_channel(address, access=access))
 
     def admin(self, access: CommandAccess = False, node: int = 0) -> Any:
-        return admin_pb2_grpc.AdminStub(self.channel(access, node))
+        return create_admin_stub(self.channel(access, node))
 
     def handshake(self, access: CommandAccess = False, node: int = 0, **fields: Any) -> pb.Event:
         """Like `handshake_once`, but retry as a client does while the node waits too long for the leader."""

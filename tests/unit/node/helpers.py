@@ -6,7 +6,9 @@ from typing import NoReturn
 
 import grpc.aio
 from raftstorage.node.node import Node
-from raftstorage.proto import admin_pb2, admin_pb2_grpc
+from raftstorage.proto import admin_pb2
+
+from tests.support.admin_stub import create_admin_stub
 
 
 def fatal(error: BaseException) -> NoReturn:
@@ -15,6 +17,6 @@ def fatal(error: BaseException) -> NoReturn:
 
 async def status(node: Node) -> admin_pb2.StatusReply:
     async with grpc.aio.insecure_channel(node.address) as channel:
-        stub = admin_pb2_grpc.AdminStub(channel)  # type: ignore[no-untyped-call]
+        stub = create_admin_stub(channel)
         reply: admin_pb2.StatusReply = await stub.Status(admin_pb2.StatusRequest())
         return reply

@@ -15,8 +15,8 @@ from raftstorage.node.options import NodeOptions
 from raftstorage.node.replica.transfer_policy import ZoneSettings
 from raftstorage.ops.local import free_ports
 from raftstorage.proto.admin_pb2 import TransferLeaderRequest, ZoneStatus
-from raftstorage.proto.admin_pb2_grpc import AdminStub
 
+from tests.support.admin_stub import create_admin_stub
 from tests.unit.node.helpers import fatal, status
 
 pytestmark = pytest.mark.integration
@@ -53,7 +53,7 @@ class Cluster(dict[int, Node]):
 
     async def order_transfer(self, leader: int, target: int) -> None:
         async with grpc.aio.insecure_channel(self[leader].address) as channel:
-            await AdminStub(channel).TransferLeader(TransferLeaderRequest(to_node=target))
+            await create_admin_stub(channel).TransferLeader(TransferLeaderRequest(to_node=target))
         await self[target].wait_until_leader()
 
     async def wait_for_obstacle(self, leader: int, obstacle: int) -> ZoneStatus:

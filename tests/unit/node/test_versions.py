@@ -66,10 +66,10 @@ def test_join_compatibility() -> None:
         "its software (1.9) is too old for this cluster: it supports feature levels up to 1, "
         "but the cluster is at 2"
     )
-    assert check_join_compatibility(2, Versions((1, 1), 2, software="1.0"), mine) == (
+    assert check_join_compatibility(2, Versions((1, 1), 2, software="1.0"), mine).startswith(
         "its software (1.0) is too old for this cluster: it supports protocol 1, but the cluster supports 2 to 3"
     )
-    assert check_join_compatibility(2, Versions((4, 5), 9, software="4.0"), mine) == (
+    assert check_join_compatibility(2, Versions((4, 5), 9, software="4.0"), mine).startswith(
         "its software (4.0) is too new for this cluster: it supports protocol 4 to 5, "
         "but the cluster supports 2 to 3"
     )

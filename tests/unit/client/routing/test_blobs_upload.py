@@ -72,7 +72,11 @@ class UploadDriver(FlowDriver):
 
 @pytest.mark.parametrize(
     ("reported", "seconds_per_chunk", "offsets"),
-    [(0, 0.1, range(14)), (LARGE_CHUNK_BYTES, 0.1, range(0, 16, 4)), (LARGE_CHUNK_BYTES, 1.0, range(14))],
+    [
+        (CHUNK, 0.1, range(14)),
+        (LARGE_CHUNK_BYTES, 0.1, range(0, 16, 4)),
+        (LARGE_CHUNK_BYTES, 1.0, range(14)),
+    ],
 )
 def test_large_chunks_need_a_fast_connection_and_a_leader_that_accepts_them(
     reported: int, seconds_per_chunk: float, offsets: range

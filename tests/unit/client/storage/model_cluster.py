@@ -20,7 +20,7 @@ from typing import NamedTuple
 from persistent.mapping import PersistentMapping
 from raftstorage.client.cluster.loop import in_loop_thread, shared_loop
 from raftstorage.node.versions import FEATURE_LEVEL
-from raftstorage.proto import PROTOCOL_VERSION
+from raftstorage.proto import BLOB_CHUNK_BYTES, PROTOCOL_VERSION
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.tids import Z64
 from raftstorage.proto.transport.calls import EOF
@@ -242,6 +242,7 @@ class ModelCluster:
             leader={"term": self._term, "node_id": self._leader, "members": members},
             last_tid=self.last,
             packed=self.packed,
+            max_chunk_bytes=BLOB_CHUNK_BYTES,
             common_tid=hello.after_tid if self.has_proof else b"",
         )
         welcome.leader.address = ADDRESSES[self._leader]

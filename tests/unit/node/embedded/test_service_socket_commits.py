@@ -12,7 +12,6 @@ from typing import Any
 import pytest
 from raftstorage.client import ClientStorage, CommitOutcomeUnknown
 from raftstorage.client.cluster.streams.direct import DirectStreamPool
-from raftstorage.client.cluster.streams.replicas import Replicas
 from raftstorage.client.cluster.streams.session import Connection
 from raftstorage.client.errors import RequestRefused
 from raftstorage.client.routing.retry import vote_call
@@ -178,19 +177,10 @@ def test_an_idle_client_gets_batched_invalidations_and_all_of_them_before_a_read
 ) -> None:
     monkeypatch.setattr(invalidations, "BATCH_SECONDS", 600.0)
     socket_client, idle = connect(), connect(warm_start=False)  # its background request would end the batching
-    with monkeypatch.context() as earlier_release:
-        hello = Replicas.hello
-        earlier_release.setattr(
-            Replicas, "hello", lambda self: (message := hello(self)).ClearField("catches_up") or message
-        )
-        old = connect()
     oid = commit_new(socket_client, b"first")
     for _ in range(2):  # again, after the client's request
         for _ in range(2 * IDLE_AFTER_MESSAGES):
             tid = socket_client.tpc_finish(voted(socket_client, oid, socket_client.lastTransaction(), b"later"))
-        wait_for(
-            lambda tid=tid: old.cluster.invalidations.accepted == tid, "the client without batching to be notified"
-        )
         wait_for(lambda: idle.cluster._catch_up.is_needed, "the idle client to be notified")
         assert idle.cluster.invalidations.accepted < tid
         assert idle.load(oid) == (b"later", tid)

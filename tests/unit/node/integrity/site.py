@@ -13,9 +13,9 @@ from raftstorage.client import ClientStorage
 from raftstorage.node.rpc.admin_client import connect_admin
 from raftstorage.node.snapshots.install import current_database
 from raftstorage.proto import admin_pb2 as pb
-from raftstorage.proto.admin_pb2_grpc import AdminStub
 from ZODB.blob import Blob
 
+from tests.support.admin_stub import create_admin_stub
 from tests.support.polling import wait_for
 
 SECONDS = 60
@@ -85,7 +85,7 @@ class Site:
     def verify(self, number):
         """Return the node's last report, with the problems of all reports."""
         with grpc.insecure_channel(self.nodes.members[number]) as channel:
-            *earlier, last = AdminStub(channel).Verify(pb.VerifyRequest(), timeout=SECONDS)
+            *earlier, last = create_admin_stub(channel).Verify(pb.VerifyRequest(), timeout=SECONDS)
         last.problems.extend(problem for each in earlier for problem in each.problems)
         return last
 

@@ -18,9 +18,10 @@ from raftstorage.node.process import runtime
 from raftstorage.node.process.runtime import MAX_CONNECTIONS, MIN_CONNECTIONS, RESERVED_FILES
 from raftstorage.node.service import server
 from raftstorage.ops.local import free_ports
-from raftstorage.proto import admin_pb2, admin_pb2_grpc
+from raftstorage.proto import admin_pb2
 from raftstorage.proto.util.open_files import TARGET_OPEN_FILES, raise_open_files_limit
 
+from tests.support.admin_stub import create_admin_stub
 from tests.unit.node.replica.driver_cluster import until
 
 RAISED = """
@@ -93,7 +94,7 @@ def test_the_connection_limit_leaves_descriptors_for_the_node(
     address = f"127.0.0.1:{free_ports(1)[0]}"
 
     async def answers(channel: grpc.aio.Channel) -> bool:
-        stub = admin_pb2_grpc.AdminStub(channel)  # type: ignore[no-untyped-call]
+        stub = create_admin_stub(channel)
         try:
             await stub.Status(admin_pb2.StatusRequest(), timeout=5.0)
         except grpc.aio.AioRpcError:

@@ -1,7 +1,7 @@
 """A seeded model of a cluster over hours, with one `TransferPolicy` per node and the production time limits.
 
-Nodes flap, restart, disagree about the option or run 0.7.0, and their disks fill up or slow down. Notes arrive
-late, and the clocks differ.
+Nodes flap, restart, disagree about the option or lose all notes, and their disks fill up or slow down. Notes
+arrive late, and the clocks differ.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ MAX_DELAY = 2
 class Node:
     id: int
     zones: ZoneSettings
-    is_old: bool  # runs 0.7.0, and so neither sends nor reads notes
+    loses_notes: bool  # its notes are lost in both directions
     clock_offset: float = 0.0
     down_until: float = -inf
     full_until: float = -inf
@@ -43,9 +43,9 @@ class Model:
         self.rng = rng = random.Random(seed)
         self.nodes = []
         for number in range(1, rng.choice((3, 3, 5)) + 1):
-            is_old = rng.random() < 0.15
-            zones = ZoneSettings(rng.choice("aab"), "" if is_old else rng.choice(("a",) * 5 + ("b", "")))
-            self.nodes.append(Node(number, zones, is_old))
+            loses_notes = rng.random() < 0.15
+            zones = ZoneSettings(rng.choice("aab"), "" if loses_notes else rng.choice(("a",) * 5 + ("b", "")))
+            self.nodes.append(Node(number, zones, loses_notes))
             self.nodes[-1].restart(rng.uniform(-1e6, 1e6))
         if rng.random() < 0.3:
             rng.choice(self.nodes).slow_until = inf
@@ -90,7 +90,7 @@ class Model:
             self.leader.policy.record_resignation(self.term, now + self.leader.clock_offset)
             self.leader.resigned_at = now
             self.hand_over(rng.choice([each for each in self.running if each is not self.leader]))
-        elif chance < 0.016 and not node.is_old:
+        elif chance < 0.016 and not node.loses_notes:
             node.corrupt_until = now + 100
 
     def disk_wait(self, node: Node) -> float:
@@ -98,7 +98,7 @@ class Model:
 
     def send_note(self, sender: Node, delay: int) -> None:
         """Send a note to all nodes, and deliver the notes that are due."""
-        if not sender.is_old:
+        if not sender.loses_notes:
             note = ZoneNote(
                 zone=sender.zones.zone,
                 leader_zone=sender.zones.leader_zone,
@@ -110,7 +110,7 @@ class Model:
                 (self.now + delay, sender, node, note) for node in self.running if node is not sender
             ]
         for due, source, node, note in self.in_transit:
-            if due <= self.now and node.down_until <= self.now and not node.is_old:
+            if due <= self.now and node.down_until <= self.now and not node.loses_notes:
                 node.notes[source.id] = note
                 node.policy.pauses.merge(note.pauses, self.now + node.clock_offset)
         self.in_transit = [each for each in self.in_transit if each[0] > self.now]

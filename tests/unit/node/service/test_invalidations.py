@@ -25,18 +25,17 @@ def no_timer() -> Iterator[None]:
         yield
 
 
-def subscribe(log: InvalidationLog, *, can_catch_up: bool = True) -> ClientSession:
+def subscribe(log: InvalidationLog) -> ClientSession:
     session = ClientSession(ServiceSettings())
-    session.can_catch_up = can_catch_up
     log.subscribe(session)
     return session
 
 
-def apply(log: InvalidationLog, first: int, last: int, *, is_leader: bool = True) -> None:
+def apply(log: InvalidationLog, first: int, last: int) -> None:
     """Apply and publish the transactions with these tids one by one."""
     for number in range(first, last + 1):
         log.append([(oid(number), (oid(1),))])
-        log.publish(is_leader=is_leader)
+        log.publish()
 
 
 def tids(message: pb.Invalidations) -> list[int]:
@@ -56,25 +55,13 @@ def one_by_one(first: int, last: int) -> list[object]:
 @run
 async def test_an_idle_client_is_notified_and_then_receives_batches() -> None:
     log = InvalidationLog(mock.Mock())
-    idle, other_idle, earlier_release = subscribe(log), subscribe(log), subscribe(log, can_catch_up=False)
+    idle, other_idle = subscribe(log), subscribe(log)
     apply(log, 1, 40)
     assert received(idle) == received(other_idle) == [*one_by_one(1, LAST_IMMEDIATE), NOTICE]
-    assert received(earlier_release) == one_by_one(1, 40)
     log._send_batch()
     assert idle._queue[0][0] is other_idle._queue[0][0], "the message must be built only once"
     assert received(idle) == [list(range(LAST_IMMEDIATE + 1, 41))]
-    assert received(earlier_release) == []
     assert log._timer is None
-
-
-@run
-async def test_a_follower_batches_for_an_earlier_release_until_it_leads() -> None:
-    log = InvalidationLog(mock.Mock())
-    session = subscribe(log, can_catch_up=False)
-    apply(log, 1, 40, is_leader=False)
-    assert received(session) == one_by_one(1, LAST_IMMEDIATE)
-    apply(log, 41, 42)
-    assert received(session) == [list(range(LAST_IMMEDIATE + 1, 42)), [42]]
 
 
 @run
@@ -120,19 +107,19 @@ async def test_a_commit_response_includes_what_its_client_is_missing() -> None:
     session.defers_invalidations = False
     committed = pb.Committed(tid=oid(4), previous=oid(3))
     log.complete_response(session, committed, known=oid(2))
-    log.publish(is_leader=True)
+    log.publish()
     assert tids(pb.Invalidations.FromString(committed.invalidations)) == [2, 3, 4, 5]
     assert received(session) == []
     apply(log, 6, 6)
     assert received(session) == [[3, 4, 5, 6]], "the session stream must have no gap"
 
 
-@pytest.mark.parametrize("case", ["earlier release", "no longer in the log", "too large", "more commits", "retry"])
+@pytest.mark.parametrize("case", ["no longer in the log", "too large", "more commits", "retry"])
 def test_the_stream_delivers_what_a_response_cannot_include(case: str) -> None:
     @run
     async def test() -> None:
         log = InvalidationLog(mock.Mock())
-        session = subscribe(log, can_catch_up=case != "earlier release")
+        session = subscribe(log)
         session.writes.items = int(case == "more commits")
         apply(log, 2, 2)
         log.append([(oid(3), (oid(1),) * (2000 if case == "too large" else 1)), (oid(4), (oid(1),))])
@@ -148,7 +135,7 @@ def test_the_stream_delivers_what_a_response_cannot_include(case: str) -> None:
 async def test_a_client_catches_up_with_a_node_that_has_no_leader() -> None:
     async with world() as env:
         idle, writer = env.connect(), env.connect()
-        await idle.hello(catches_up=True)
+        await idle.hello()
         await writer.hello()
         committed = [(await writer.commit(n, n)).committed.tid for n in range(1, 31)]
         env.driver.barrier_error = TimeoutError()

@@ -23,6 +23,7 @@ from raftstorage.proto import PROTOCOL_VERSION, admin_pb2
 from raftstorage.proto import storage_pb2 as pb
 
 from tests.support import fuzzing as fuzz
+from tests.support.admin_stub import ADMIN_METADATA
 from tests.support.fuzzing import SESSION, Problems, Witness, exchange, explore, hello_batch, responses
 
 pytestmark = pytest.mark.integration
@@ -277,7 +278,7 @@ def test_floods(fuzzed: FuzzedNode) -> None:
 async def call_admin(address: str, method: str, message: bytes) -> tuple[grpc.StatusCode, str]:
     async with grpc.aio.insecure_channel(address) as channel:
         try:
-            await fuzz.raw(channel).unary_unary(ADMIN + method)(message)
+            await fuzz.raw(channel).unary_unary(ADMIN + method)(message, metadata=ADMIN_METADATA)
         except grpc.aio.AioRpcError as error:
             return error.code(), error.details() or ""
     return grpc.StatusCode.OK, ""

@@ -369,7 +369,7 @@ def test_several_slow_merges_commit_beside_a_busy_rival(leader, merge_seconds):
 
 @pytest.mark.parametrize("seed", range(20))
 def test_no_transaction_needs_more_than_three_votes_in_any_order(leader, seed):
-    """Clients that merge share the leader with one that does not set `has_merged`, as release 0.5.0 does not."""
+    """Clients that merge share the leader with one that does not set `has_merged`."""
     rng, votes = random.Random(seed), []
 
     def run_client(number):
