@@ -8,13 +8,13 @@ from unittest import mock
 
 from raftstorage.client.cluster.calls import blobs as remote_blobs
 from raftstorage.client.routing import payload
-from raftstorage.client.storage.commit import restore, tpc
+from raftstorage.client.storage.commit import changes, restore
 from raftstorage.client.storage.history import reader as history
 from raftstorage.client.storage.history import snapshot_reader, transaction_reader, undo
 from raftstorage.node.transactions import parts
 
 LOW = [
-    *((module, {"MAX_MEMORY_BYTES": 1500, "MAX_MEMORY_RECORDS": 6}) for module in (tpc, restore)),
+    *((module, {"MAX_MEMORY_BYTES": 1500, "MAX_MEMORY_RECORDS": 6}) for module in (changes, restore)),
     (restore, {"WINDOW_TRANSACTIONS": 3}),
     (payload, {"MAX_PART_BYTES": 700, "MAX_PART_OBJECTS": 4, "RECORDS_PER_PART": 3, "_BUFFER_BYTES": 400}),
     (parts, {"MAX_IN_MEMORY_BYTES": 2000}),

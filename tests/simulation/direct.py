@@ -50,7 +50,7 @@ class SimDirectStreams:
         return replica.connected and not (replica.suspect or replica.relay)  # direct streams are never relayed
 
     async def call(self, send: Send, seconds: float, *, needs_leader: bool = True) -> FlowInput:
-        """Send a request on a new stream, and return what `Cluster._run` would pass to the flow."""
+        """Send a request on a new stream, and return what `Cluster.run` would pass to the flow."""
         host: Any = self._resolve(send.address)
         if host.loop is None:
             await asyncio.sleep(self._network.delay())

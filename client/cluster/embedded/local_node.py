@@ -44,7 +44,7 @@ class LocalNode:
         """Vote on a small transaction without blobs in the calling thread.
 
         `written` and `checked` map oids to the serials that the transaction expects. Returns False if the caller
-        must send the vote with `Cluster.call_leader` instead.
+        must send the vote with `CommitProtocol.vote` instead.
         """
         stream = self._replicas.local_stream()
         return stream is not None and stream.service.vote(stream.session, transaction_id, body, written, checked)

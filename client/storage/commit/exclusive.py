@@ -21,17 +21,12 @@ from typing import Any, NamedTuple
 from raftstorage.client.cluster import Cluster
 from raftstorage.client.cluster.wakeup import Wakeup
 from raftstorage.client.storage.errors import ClientDisconnected
+from raftstorage.client.zodb.known_classes import Fact, has_fact, name_class
 from raftstorage.proto.records import MAX_WRAPPER_LAYERS
 
 #: How often a waiting commit checks for a leader, and for a wake-up that an interrupted thread has failed to send.
 POLL_INTERVAL_SECONDS = 0.25
 _CLIENT_STORAGE = ("raftstorage.client.storage.storage", "ClientStorage")
-#: The classes through which `ZODB.DB` and `open` commit. They keep the state of each connection separately.
-_DATABASE_ADAPTERS = frozenset(
-    {("ZODB.mvccadapter", "MVCCAdapter"), ("raftstorage.client.objects.mvcc", "SnapshotManager")}
-)
-#: Storage wrappers that only transform records.
-_STATELESS_WRAPPERS = frozenset({("zc.zlibstorage", "ZlibStorage"), ("ZODB.tests.hexstorage", "HexStorage")})
 
 
 def allows_parallel_commits(storage: object, registered: Any) -> bool:
@@ -39,21 +34,16 @@ def allows_parallel_commits(storage: object, registered: Any) -> bool:
 
     `registered` is the argument of the storage's `registerDB`, or None.
     """
-    if _name_class(storage) != _CLIENT_STORAGE:
+    if name_class(storage) != _CLIENT_STORAGE:
         return False
     for _ in range(MAX_WRAPPER_LAYERS):
-        name = _name_class(registered)
-        if name in _DATABASE_ADAPTERS:  # a closed adapter has no storage
+        if has_fact(registered, Fact.SEPARATES_CONNECTIONS):  # a closed adapter has no storage
             return vars(registered).get("_storage") is storage  # otherwise a wrapper has passed the call on
-        if name not in _STATELESS_WRAPPERS or registered.base is not storage:
+        if not has_fact(registered, Fact.ONLY_TRANSFORMS_RECORDS) or registered.base is not storage:
             return False
         storage = registered
         registered = vars(registered).get("db")
     return False
-
-
-def _name_class(instance: object) -> tuple[str, str]:
-    return type(instance).__module__, type(instance).__qualname__
 
 
 class _Entry(NamedTuple):
@@ -90,7 +80,7 @@ class ExclusiveQueue:
         while self._is_waiting(commit):
             if cluster.is_closed:
                 raise ClientDisconnected("the storage is closed")
-            if cluster.context.table.can_reach_leader():
+            if cluster.table.can_reach_leader():
                 leader_seen_at = time.monotonic()
             elif time.monotonic() - leader_seen_at > cluster.wait_timeout:
                 raise ClientDisconnected(

@@ -1,7 +1,7 @@
 """Merges a transaction's records with the committed revisions with which they conflict.
 
-Conflicts are merged in the client, because only the client has the application's classes. `tpc.py` sends the
-votes, and stores the merged records.
+Conflicts are merged in the client, because only the client has the application's classes. `changes.py` stores
+the merged records.
 """
 
 from __future__ import annotations

@@ -6,7 +6,6 @@ Reference counts are not enough, because an exception that the application keeps
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Protocol
 
 from raftstorage.client.errors import ClusterError, CommitOutcomeUnknown
 from raftstorage.client.routing.payload import SpooledRecords
@@ -21,13 +20,22 @@ class SharedSpool:
         self.users = 1
 
 
-class SpoolUser(Protocol):
-    """The attributes of `ActiveTransaction` that this module maintains."""
+class Spools(list[SharedSpool]):
+    """The spools that one transaction keeps open."""
 
-    #: The spools that the transaction keeps open.
-    spools: tuple[SharedSpool, ...]
-    #: The votes and commits that are in progress, or that have ended without an outcome.
-    open_sends: int
+    def release(self, *, may_be_sent: bool) -> None:
+        """Close the spools that only this transaction, which has ended, was using.
+
+        If the transaction may still be sent, its spools close when the last reference to its body is dropped.
+        """
+        spools = self.copy()
+        self.clear()
+        if may_be_sent:
+            return
+        for spool in spools:
+            spool.users -= 1
+            if not spool.users:
+                spool.records.close()
 
 
 def has_outcome(error: BaseException) -> bool:
@@ -39,25 +47,10 @@ def has_outcome(error: BaseException) -> bool:
     return isinstance(error, ClusterError | POSException.POSError) and not isinstance(error, CommitOutcomeUnknown)
 
 
-def share_spools(participants: Sequence[SpoolUser]) -> None:
+def share_spools(participants: Sequence[Spools]) -> None:
     """Make each participant of a joint commit keep all spools open, because any of them can resend all."""
-    spools = tuple(spool for each in participants for spool in each.spools)
+    spools = [spool for each in participants for spool in each]
     for spool in spools:
         spool.users = len(participants)
     for each in participants:
-        each.spools = spools
-
-
-def release_spools(transaction: SpoolUser) -> None:
-    """Close the spools that only a transaction that has ended was using.
-
-    If the transaction may still be sent, its spools close when the last reference to its body is dropped.
-    """
-    spools = transaction.spools
-    transaction.spools = ()
-    if transaction.open_sends:
-        return
-    for spool in spools:
-        spool.users -= 1
-        if not spool.users:
-            spool.records.close()
+        each[:] = spools

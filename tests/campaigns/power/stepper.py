@@ -15,6 +15,7 @@ import traceback
 from collections import Counter
 
 from raftstorage.client.cluster import Cluster
+from raftstorage.client.cluster.commit_protocol import CommitProtocol
 from raftstorage.ops.backups.reads import BlobPrefetcher
 from raftstorage.ops.cli import app
 from raftstorage.ops.tier.cluster import TierCluster
@@ -24,7 +25,7 @@ _AUDIT_EVENTS = {"os.rename", "os.link", "os.remove", "os.mkdir", "os.rmdir", "o
 _NAMED_CALLERS = 3
 #: The further steps of commands that change a cluster, and so may write no files.
 _CLUSTER_CALLS = [(BlobPrefetcher, "take"), (TierCluster, "mark")]
-_IN_PLACE_CALLS = [(Cluster, "read"), (Cluster, "call_leader"), (Cluster, "commit")]
+_IN_PLACE_CALLS = [(Cluster, "read"), (Cluster, "call_leader"), (CommitProtocol, "commit")]
 
 
 def _freeze():

@@ -16,7 +16,7 @@ from persistent.mapping import PersistentMapping
 from raftstorage.client import ClientStorage, CommitOutcomeUnknown
 from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.client.errors import ClientDisconnected
-from raftstorage.client.storage.commit import restore, tpc
+from raftstorage.client.storage.commit import changes, restore
 from raftstorage.client.storage.history import undo
 from ZODB.Connection import TransactionMetaData
 from ZODB.MappingStorage import MappingStorage
@@ -31,7 +31,7 @@ RECORD_BYTES = 100_000
 
 @pytest.fixture
 def leftovers(tmp_path, monkeypatch):
-    for module in tpc, restore:
+    for module in changes, restore:
         monkeypatch.setattr(module, "MAX_MEMORY_BYTES", 3 * RECORD_BYTES)
     monkeypatch.setattr(undo, "MAX_BUFFERED_BYTES", RECORD_BYTES)
     (temporary := tmp_path.resolve() / "tmp").mkdir()
@@ -220,7 +220,7 @@ def test_a_commit_that_a_signal_handler_interrupts_keeps_its_file(shared_cluster
     """The event loop continues the call, and may have to resend the records. The signal handler is a mock."""
     storage = open_storage(stack, shared_cluster)
     with ExitStack() as patches, pytest.raises(error) as kept:
-        interrupt = mock.patch.object(storage.cluster, "commit", side_effect=error)
+        interrupt = mock.patch.object(storage.cluster.commits, "commit", side_effect=error)
         commit(storage, make_records(), before_finish=lambda: patches.enter_context(interrupt))
     assert kept.value.__traceback__ is not None
     assert leftovers.measure().temporary_bytes > 8 * RECORD_BYTES

@@ -15,7 +15,7 @@ from raftstorage.client.cluster.snapshots.invalidations import InvalidationQueue
 from raftstorage.client.cluster.streams.direct import DirectStream, DirectStreamPool
 from raftstorage.client.cluster.streams.session import Connection
 from raftstorage.client.routing.retry import Call, Send
-from raftstorage.client.storage.commit.tpc import ActiveTransaction
+from raftstorage.client.storage.commit.requests import CommitRequests
 from raftstorage.proto import storage_pb2 as pb
 from ZODB.utils import p64, u64, z64
 
@@ -100,7 +100,7 @@ def open_direct_stream(storage: Any) -> bool:
 
     The client gives up a slow connection attempt, and makes the next attempt only after another call.
     """
-    pool, leader = storage.cluster._direct, storage.cluster.context.table.leader()
+    pool, leader = storage.cluster._direct, storage.cluster.table.leader()
     if leader is not None:
         pool.open_in_background(leader.address)
     return any(stream.replica is leader for stream in pool._idle.copy())
@@ -188,7 +188,7 @@ class TimeLimit(BaseException):
 
 
 @pytest.mark.parametrize(
-    "where", [(ActiveTransaction, "_send_vote"), (InvalidationQueue, "hold")], ids=["vote", "finish"]
+    "where", [(CommitRequests, "send_vote"), (InvalidationQueue, "hold")], ids=["vote", "finish"]
 )
 def test_interrupted_commit_releases_its_locks(
     shared_cluster: LocalCluster,

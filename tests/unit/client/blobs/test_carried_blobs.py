@@ -248,7 +248,7 @@ def test_an_embedded_database_needs_no_upload(tmp_path, uploads):
 
 def test_a_connection_sends_no_blobs_to_a_node_that_would_ignore_them(hosting):
     cluster = hosting.storage("main").cluster
-    (replica,) = cluster.context.table.connected()
+    (replica,) = cluster.table.connected()
     call = commit_call(os.urandom(16), BodyWithBlobs(b"", (CarriedBlob(bytes(16), b"data", 0),)))
     assert cluster.post(replica.address, call).wait(None).HasField("failure")
     replica.max_carried_blob_bytes = 0  # a mock of a proxy that has led the client to an older node

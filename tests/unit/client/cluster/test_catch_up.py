@@ -7,7 +7,7 @@ from concurrent.futures import ThreadPoolExecutor
 from unittest import mock
 
 import pytest
-from raftstorage.client import ClientDisconnected, ClientStorage
+from raftstorage.client import ClientDisconnected, ClientStorage, errors
 from raftstorage.client.cluster import cluster as cluster_module
 from raftstorage.client.cluster.streams import catch_up
 from raftstorage.proto import storage_pb2 as pb
@@ -104,8 +104,8 @@ def test_a_linearizable_client_fails_a_load_but_not_the_end_of_a_transaction(moc
     tid = mock_cluster.commit_elsewhere(X)
     storage = open_storage(mock_cluster.addresses, consistency="linearizable")
     with (
-        mock.patch.object(storage.cluster, "fetch_delayed_invalidations", return_value=False),
-        mock.patch.object(storage.cluster, "read_point", side_effect=cluster_module.ClientDisconnected("down")),
+        mock.patch.object(storage.cluster.barrier, "fetch_delayed_invalidations", return_value=False),
+        mock.patch.object(storage.cluster, "read_point", side_effect=errors.ClientDisconnected("down")),
     ):
         assert storage.lastTransaction() == tid
         with pytest.raises(ClientDisconnected, match="down"):
@@ -122,7 +122,7 @@ def test_a_transaction_that_begins_during_a_commit_catches_up_and_pauses_deferra
 ):
     commit_own(storage)
     assert storage.lastTransaction() and catch_ups(mock_cluster) == []
-    sending, resume, run = threading.Event(), threading.Event(), storage.cluster._run
+    sending, resume, run = threading.Event(), threading.Event(), storage.cluster.run
 
     def delay_finish(name, *arguments):
         if name == "finish":
@@ -130,7 +130,7 @@ def test_a_transaction_that_begins_during_a_commit_catches_up_and_pauses_deferra
             assert resume.wait(30)
         return run(name, *arguments)
 
-    with mock.patch.object(storage.cluster, "_run", delay_finish), ThreadPoolExecutor(1) as pool:
+    with mock.patch.object(storage.cluster, "run", delay_finish), ThreadPoolExecutor(1) as pool:
         committing = pool.submit(commit_own, storage)
         assert sending.wait(30)
         for node in mock_cluster.nodes.values():

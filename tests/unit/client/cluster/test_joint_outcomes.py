@@ -44,8 +44,8 @@ def test_a_joint_commit_is_sent_again_as_a_whole(unknown, monkeypatch, failing):
 def test_after_a_rollback_a_joint_commit_is_only_looked_up(unknown):
     first, second = unknown._participants
     second.cluster.invalidations.accepted_rollback_count = 1
-    assert joint.resolve_joint_outcome(unknown, 1) is second.cluster.resolve_outcome.return_value
-    (query,) = second.cluster.resolve_outcome.call_args.args
+    assert joint.resolve_joint_outcome(unknown, 1) is second.cluster.commits.resolve_outcome.return_value
+    (query,) = second.cluster.commits.resolve_outcome.call_args.args
     assert (query.transaction_id, query.era) == (second.transaction_id, 0)
     first.cluster.run_in_loop.assert_not_called()
 

@@ -13,7 +13,7 @@ def test_a_replica_does_not_stay_late(mock_cluster, storage, registry, wait_for,
     monkeypatch.setattr(lateness, "RECENT_SECONDS", 0.1)
     monkeypatch.setattr(lateness, "RECHECK_SECONDS", 0.1)
     oid, node = tid_of(1), mock_cluster.nodes[2]
-    replica, tid = storage.cluster.context.table.replicas[node.address], mock_cluster.commit_elsewhere(oid)
+    replica, tid = storage.cluster.table.replicas[node.address], mock_cluster.commit_elsewhere(oid)
 
     def is_late_after_read() -> bool:
         storage.loadSerial(oid, tid)

@@ -185,7 +185,7 @@ def test_commit_blocked_by_flow_control_is_never_executed(
             outcomes[identity] = caught.type
         run_in_loop(mock_cluster.nodes[mock_cluster.leader].reads.set)
         body = pb.Transaction(records=[pb.NewRecord(oid=p64(99), data=b"behind all others")]).SerializeToString()
-        storage.cluster.commit(b"last" * 4, body)
+        storage.cluster.commits.commit(b"last" * 4, body)
         refused = {identity for identity, kind in outcomes.items() if kind is errors.ClientDisconnected}
         assert refused and len(refused) < len(outcomes), "the test needs both refused and unknown outcomes"
         assert not refused & mock_cluster.committed.keys(), "a refused transaction was committed"

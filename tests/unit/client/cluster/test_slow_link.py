@@ -25,7 +25,7 @@ def test_a_large_record_crosses_a_slow_link_once(mock_cluster, open_storage, wai
             )
             node.address = stack.enter_context(closing(link)).address
         storage = stack.enter_context(closing(open_storage(mock_cluster.addresses, cache_size=0)))
-        table = storage.cluster.context.table
+        table = storage.cluster.table
         wait_for(lambda: len(table.connected()) == len(mock_cluster.nodes), "all replicas to be connected")
 
         def count_requests_for_one_load() -> int:

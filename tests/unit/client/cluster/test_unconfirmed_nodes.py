@@ -87,7 +87,7 @@ def copy_source(db):
 
 
 def find_replica(db, nodes, number):
-    return db.storage.cluster.context.table.replicas[nodes.members[number]]
+    return db.storage.cluster.table.replicas[nodes.members[number]]
 
 
 @pytest.mark.parametrize("client", ["running", "new", "cache file"])
@@ -172,7 +172,7 @@ def test_a_new_client_prefers_the_leaders_read_point_to_an_unconfirmed_node(
     isolated, nodes, tmp_path, monkeypatch
 ):
     def read_once_connected(cluster, timeout):
-        wait_for(lambda: len(cluster.context.table.connected()) == 3, "all nodes")
+        wait_for(lambda: len(cluster.table.connected()) == 3, "all nodes")
         return read_point(cluster)
 
     revert_majority(nodes, tmp_path)

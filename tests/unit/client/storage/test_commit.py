@@ -39,7 +39,7 @@ def test_commit_first_sends_no_mail_if_the_finish_conflicts(
     db = make_database(storage)
     mail = mock.Mock(sortKey=lambda: str(id(mail)))  # the key of zope.sendmail
     with (
-        mock.patch.object(storage.cluster, "commit", side_effect=ConflictError),
+        mock.patch.object(storage.cluster.commits, "commit", side_effect=ConflictError),
         pytest.raises(ConflictError if commit_first else StorageTransactionError),
         db.transaction() as connection,
     ):

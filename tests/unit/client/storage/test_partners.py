@@ -63,7 +63,9 @@ def test_a_failed_finish_is_retried_only_if_nothing_else_has_committed(
         connection = db.open(manager := transaction.TransactionManager())
         connection.root.order = 1
         manager.get().join(resource)
-        monkeypatch.setattr(VotedTransaction, "finish", lambda self, _: (self.abort(), mock_finish()))
+        monkeypatch.setattr(
+            VotedTransaction, "finish", lambda self, _: (self.abort(expects_retry=False), mock_finish())
+        )
         is_replaced = may_have_committed and error is ConflictError
         with pytest.raises(StorageTransactionError if is_replaced else error) as raised:
             manager.commit()

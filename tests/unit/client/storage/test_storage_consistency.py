@@ -110,7 +110,7 @@ def test_without_a_leader_transactions_begin_at_the_known_tid(
     assert storage.lastTransaction() == tid
     mock_cluster.lead(0)
     # Send the query before the short wait begins. A wait that ends earlier does not spare the next transactions.
-    monkeypatch.setattr(storage.cluster._latest_tid_query, "_call_soon", run_in_loop)
+    monkeypatch.setattr(storage.cluster.barrier._latest_tid_query, "_call_soon", run_in_loop)
     monkeypatch.setattr(latest_tid, "LATEST_TID_WAIT_SECONDS", 0.1)
     monkeypatch.setattr(latest_tid, "ELECTION_WAIT_SECONDS", 0)
     monkeypatch.setattr(latest_tid, "MAX_ELECTION_WAIT_SECONDS", 0)
@@ -121,7 +121,8 @@ def test_without_a_leader_transactions_begin_at_the_known_tid(
     assert storage.lastTransaction() == tid
     mock_cluster.lead(2)
     wait_for(
-        lambda: storage.cluster._latest_tid_query._timed_out.done, "the client to learn that there is a leader"
+        lambda: storage.cluster.barrier._latest_tid_query._timed_out.done,
+        "the client to learn that there is a leader",
     )
     tid = mock_cluster.commit_elsewhere(b"\0" * 7 + b"\2")
     storage.sync()

@@ -21,7 +21,8 @@ from raftstorage.client.collections import Collection
 from raftstorage.client.objects import transaction as changes
 from raftstorage.client.objects.history import undo
 from raftstorage.client.objects.indexes import replay
-from raftstorage.client.storage.commit import exclusive, tpc
+from raftstorage.client.storage.commit import changes as changes_module
+from raftstorage.client.storage.commit import exclusive
 from raftstorage.node.transactions.uploads import UploadScheduler
 from raftstorage.proto import BLOB_CHUNK_BYTES
 from zc.zlibstorage import ZlibStorage
@@ -119,7 +120,7 @@ class Site(ExitStack):
         spy = type("Spy", (exclusive.Wakeup,), {"wait": lambda *args: (self._queued.release(), wait(*args))})
         monkeypatch.setattr(exclusive, "Wakeup", spy)
         monkeypatch.setattr(exclusive, "POLL_INTERVAL_SECONDS", SECONDS)
-        monkeypatch.setattr(tpc, "MAX_PARALLEL_BYTES", LARGE_BYTES - 1)
+        monkeypatch.setattr(changes_module, "MAX_PARALLEL_BYTES", LARGE_BYTES - 1)
 
     def open(self, api):
         self.db = api(self.storage)
@@ -269,7 +270,7 @@ def add_member_late(site, number):
 def test_only_the_writers_of_a_collection_wait_for_a_recomputation_of_its_indexes(site, monkeypatch, is_undo):
     """If they did not wait, they could outdate a slow recomputation until its commit gives up."""
     open_collection(site)
-    monkeypatch.setattr(tpc, "MAX_PARALLEL_BYTES", 1 << 30)
+    monkeypatch.setattr(changes_module, "MAX_PARALLEL_BYTES", 1 << 30)
     steps = [lambda: site.finish(outdate_indexes, site)] * is_undo + [site.gate.stop]
 
     def plan_slowly(*arguments):
@@ -289,7 +290,7 @@ def test_only_the_writers_of_a_collection_wait_for_a_recomputation_of_its_indexe
 
 def test_indexes_are_recomputed_after_an_upload_or_a_wait_that_took_all_the_time(site, monkeypatch):
     open_collection(site)
-    monkeypatch.setattr(tpc, "MAX_PARALLEL_BYTES", 1 << 30)
+    monkeypatch.setattr(changes_module, "MAX_PARALLEL_BYTES", 1 << 30)
     monkeypatch.setattr(replay, "INDEX_RETRY_TIMEOUT_SECONDS", -1)
     add_member_late(site, 1)
     assert list_members(site) == [0, 1, *range(100, 400)]
@@ -345,5 +346,5 @@ def test_a_queued_commit_fails_without_waiting_for_each_commit_ahead(site, monke
         site.storage.close()
     else:
         site.storage.cluster.wait_timeout = 0.05
-        monkeypatch.setattr(type(site.storage.cluster.context.table), "can_reach_leader", lambda self: False)
+        monkeypatch.setattr(type(site.storage.cluster.table), "can_reach_leader", lambda self: False)
     assert isinstance(waiting.exception(SECONDS), ClientDisconnected)

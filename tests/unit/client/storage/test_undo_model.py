@@ -7,7 +7,7 @@ from contextlib import closing
 
 import pytest
 from raftstorage.client import ClientStorage
-from raftstorage.client.storage.commit import tpc
+from raftstorage.client.storage.commit import changes as changes_module
 from raftstorage.client.storage.history import snapshot_reader, transaction_reader, undo
 from raftstorage.ops.inspection.undo import undo as undo_command
 from ZODB.FileStorage import FileStorage
@@ -60,7 +60,7 @@ def test_undo_in_pages_agrees_with_filestorage(db_address, tmp_path, monkeypatch
     monkeypatch.setattr(transaction_reader, "PAGE_BYTES", rng.choice((200, 3000)))
     monkeypatch.setattr(snapshot_reader, "MAX_LOAD_MANY_OIDS", rng.choice((2, 7)))
     monkeypatch.setattr(undo, "MAX_BUFFERED_BYTES", rng.choice((0, 1500)))
-    monkeypatch.setattr(tpc, "MAX_MEMORY_BYTES", rng.choice((0, 1 << 20)))
+    monkeypatch.setattr(changes_module, "MAX_MEMORY_BYTES", rng.choice((0, 1 << 20)))
 
     def make_record(oid):
         is_counter = oid[-1] % 4 != 0
@@ -90,7 +90,7 @@ def test_undo_in_pages_agrees_with_filestorage(db_address, tmp_path, monkeypatch
 
 def measure_undo(address, tid, is_command):
     """Return the peak of the memory that an undo allocates, with buffers of a sixteenth of their size."""
-    tpc.MAX_MEMORY_BYTES //= 16
+    changes_module.MAX_MEMORY_BYTES //= 16
     undo.MAX_BUFFERED_BYTES //= 16
     transaction_reader.PAGE_BYTES //= 16
     snapshot_reader.MAX_LOAD_MANY_OIDS = 4

@@ -42,7 +42,7 @@ def hosting(shared_nodes, monkeypatch):
 def connect(hosting, wait_for):
     def connect(name="shop", **options):
         storage = hosting.storage(name, **options)
-        wait_for(lambda: len(storage.cluster.context.table.connected()) == 3, "all nodes")
+        wait_for(lambda: len(storage.cluster.table.connected()) == 3, "all nodes")
         return storage
 
     return connect

@@ -95,7 +95,7 @@ def test_commits_take_the_fast_path_unless_several_writers_could_share_a_sync(
 ) -> None:
     clients = [connect() for _ in range(writers)]
     for number in range(50):
-        clients[number % writers].cluster.commit(os.urandom(16), body())
+        clients[number % writers].cluster.commits.commit(os.urandom(16), body())
     assert len(proposed) < 10 if writers == 1 else len(proposed) == 50
 
 
@@ -114,7 +114,7 @@ def test_on_a_stream_the_commit_response_follows_its_invalidation(
     monkeypatch.setattr(Connection, "_receive", noted)
     monkeypatch.setattr(DirectStreamPool, "send", lambda *_: None)
     for _ in range(30):
-        socket_client.cluster.commit(os.urandom(16), body())
+        socket_client.cluster.commits.commit(os.urandom(16), body())
     assert overtaken == [False] * 30
     assert len(proposed) < 10, "most commits must take the fast path"
 
@@ -123,11 +123,11 @@ def test_a_resent_commit_is_applied_once(socket_client: ClientStorage) -> None:
     """The transaction writes no object, so a conflict cannot be what stops the duplicate."""
     commit_new(socket_client, b"first")
     transaction_id = os.urandom(16)
-    tid = socket_client.cluster.commit(transaction_id, body())
-    assert socket_client.cluster.commit(transaction_id, body()) == tid
-    _, address = socket_client.cluster.call_leader(vote_call(transaction_id, body()))
+    tid = socket_client.cluster.commits.commit(transaction_id, body())
+    assert socket_client.cluster.commits.commit(transaction_id, body()) == tid
+    _, address = socket_client.cluster.commits.vote(vote_call(transaction_id, body()))
     assert (
-        socket_client.cluster.commit(transaction_id, body(), voted_at=address)
+        socket_client.cluster.commits.commit(transaction_id, body(), voted_at=address)
         == tid
         == socket_client.cluster.read_point()
     )
@@ -141,7 +141,7 @@ def test_the_fast_path_rejects_what_the_regular_path_rejects(connect: Callable[.
 
     def refusal(storage: ClientStorage, transaction_id: bytes, transaction: bytes) -> int:
         try:
-            return storage.cluster.call_leader(vote_call(transaction_id, transaction))[0].vote.conflicts[0].reason
+            return storage.cluster.commits.vote(vote_call(transaction_id, transaction))[0].vote.conflicts[0].reason
         except RequestRefused as refused:
             return refused.reason
 
@@ -181,7 +181,7 @@ def test_an_idle_client_gets_batched_invalidations_and_all_of_them_before_a_read
     for _ in range(2):  # again, after the client's request
         for _ in range(2 * IDLE_AFTER_MESSAGES):
             tid = socket_client.tpc_finish(voted(socket_client, oid, socket_client.lastTransaction(), b"later"))
-        wait_for(lambda: idle.cluster._catch_up.is_needed, "the idle client to be notified")
+        wait_for(lambda: idle.cluster.barrier._catch_up.is_needed, "the idle client to be notified")
         assert idle.cluster.invalidations.accepted < tid
         assert idle.load(oid) == (b"later", tid)
 
@@ -191,7 +191,7 @@ def test_an_idle_client_gets_the_last_invalidations_without_a_request(
 ) -> None:
     socket_client, idle = connect(), connect()
     for _ in range(2 * IDLE_AFTER_MESSAGES):
-        tid = socket_client.cluster.commit(os.urandom(16), body())
+        tid = socket_client.cluster.commits.commit(os.urandom(16), body())
     wait_for(lambda: idle.cluster.invalidations.last == tid, "the last invalidations")
 
 

@@ -69,7 +69,7 @@ def test_the_old_job_does_no_harm(stall_seconds, reaches_cluster, tmp_path, rng,
         for seconds in (5, stall_seconds):
             site.run_pass(seconds)
         if not reaches_cluster:
-            patch.setattr(Cluster, "_run", Mock(side_effect=ClientDisconnected("a mock partition")))
+            patch.setattr(Cluster, "run", Mock(side_effect=ClientDisconnected("a mock partition")))
 
     stalls = Mock(side_effect=run_new_job)
     with Site(tmp_path) as site:

@@ -1,0 +1,106 @@
+"""The read barrier: brings a client's snapshot up to the latest commit before a transaction begins."""
+
+from __future__ import annotations
+
+import time
+from functools import partial
+
+from raftstorage.client.cluster.call_runner import YIELD_TIMEOUT_SECONDS, CallRunner
+from raftstorage.client.cluster.loop import Result, Waiter
+from raftstorage.client.cluster.snapshots.latest_tid import (
+    LATEST_TID_WAIT_SECONDS,
+    LatestTidQuery,
+    latest_tid_flow,
+)
+from raftstorage.client.cluster.streams.catch_up import DEFERRAL_PAUSE_SECONDS
+from raftstorage.client.cluster.streams.direct import DirectStreamPool
+from raftstorage.client.cluster.streams.replicas import Replicas
+from raftstorage.client.errors import ClientDisconnected
+from raftstorage.proto import storage_pb2 as pb
+
+
+class ReadBarrier:
+    """Asks for the latest tid, and delivers the invalidations up to it. Do not call it on the event loop."""
+
+    def __init__(self, cluster: CallRunner, replicas: Replicas, direct: DirectStreamPool) -> None:
+        self._cluster = cluster
+        self._replicas = replicas
+        self._context = replicas.context
+        self._catch_up = replicas.catch_up
+        self._direct = direct
+        self._latest_tid_query = LatestTidQuery(
+            partial(self.read_point_direct, needs_primary=replicas.context.has_other_site),
+            self._query_latest_tid,
+            cluster.call_soon,
+            replicas.table,
+            lambda: replicas.sites.lacks_primary,
+        )
+
+    def read_point_direct(self, *, needs_primary: bool = False) -> bytes:
+        """Like `Cluster.read_point`, but on a direct stream, so the tid's invalidations may not have arrived.
+
+        Returns b"" if no direct stream provides the tid.
+        """
+        if self._catch_up.is_needed:  # only a response on the session stream ends the batching
+            return b""
+        rollback_count = self._cluster.invalidations.accepted_rollback_count
+        tid = self._direct.read_point(self._cluster.invalidations.latest, needs_primary=needs_primary)
+        return tid if rollback_count == self._cluster.invalidations.accepted_rollback_count else b""
+
+    def fetch_delayed_invalidations(self) -> bool:
+        """Queue the invalidations that a node is holding back, if any. See `catch_up.py`.
+
+        Returns False if the node does not respond in time.
+        """
+        if is_deferred := self._cluster.invalidations.is_deferred:
+            self._catch_up.defer_after = self._context.clock() + DEFERRAL_PAUSE_SECONDS
+        elif not self._catch_up.is_needed:
+            return True
+        if self._cluster.is_closed or self._cluster.is_on_loop():
+            return False
+        waiter: Waiter[bool] = Waiter()
+        self._cluster.call_soon(partial(self._catch_up.start, waiter, is_deferred=is_deferred))
+        try:
+            with self._cluster.timer.measure("barrier"):
+                return waiter.wait(YIELD_TIMEOUT_SECONDS)
+        except (TimeoutError, ClientDisconnected):  # the event loop has stopped
+            return False
+
+    def deliver_latest(self, timeout: float) -> bool:
+        """Deliver the invalidations of all commits acknowledged before this call, while a leader responds.
+
+        Returns False if no leader is elected in time; further calls then do not wait until there is one.
+
+        Raises:
+            ClientDisconnected: A leader responds, but the invalidations did not arrive within `timeout` seconds.
+        """
+        started, deadline = time.perf_counter(), time.monotonic() + timeout
+        target = latest = self._latest_tid_query.fetch(self._cluster.host_id, self._cluster.wait_timeout)
+        while latest:
+            try:
+                # A rollback of the cluster can lower the latest tid.
+                self._cluster.invalidations.wait_for(min(target, latest), min(LATEST_TID_WAIT_SECONDS, timeout))
+            except ClientDisconnected:
+                if self._cluster.is_closed or time.monotonic() >= deadline:
+                    raise
+            else:
+                self._cluster.record_latency("read_barrier", started)
+                return True
+            latest = self._latest_tid_query.fetch(self._cluster.host_id, self._cluster.wait_timeout)
+        now = time.perf_counter()
+        self._cluster.metrics.uncounted_fallbacks.append(now - started)
+        self._cluster.publish_metrics_if_due(now)
+        return False
+
+    def deliver_linearizable(self, timeout: float, *, spans_sites: bool) -> None:
+        """Like `deliver_latest`, but raise ClientDisconnected if no leader responds within `wait_timeout`.
+
+        With `spans_sites`, a client that has two sites accepts only the leader of the primary site.
+        """
+        started, needs_primary = time.perf_counter(), spans_sites and self._context.has_other_site
+        if tid := self.read_point_direct(needs_primary=needs_primary):
+            self._cluster.record_latency("read_barrier", started)
+        self._cluster.invalidations.wait_for(tid or self._cluster.read_point(needs_primary=needs_primary), timeout)
+
+    def _query_latest_tid(self, result: Result[tuple[pb.Event, str]]) -> None:
+        self._replicas.launch(latest_tid_flow(self._context), result)
