@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from raftstorage.proto.addresses import split_database
+from raftstorage.proto.commands import ANY_ADDRESS, format_command
 from raftstorage.proto.storage_pb2 import Delay
 from raftstorage.proto.tids import tid_to_seconds
 from raftstorage.proto.util.text import quote_argument
@@ -14,7 +16,7 @@ ALL_JOBS = "all"
 #: The causes that `confirm-time` ends.
 CONFIRMABLE_CAUSES = (Delay.TRUSTED_TIME, Delay.WRONG_PERIOD, Delay.STORE_CLOCK)
 
-_CONFIRM = "if the clock is right now, run raftstorage confirm-time"
+_CONFIRM = "if the clock is right now, run {confirm}"
 #: By cause: the reason, and the advice. `explain_delay` fills in the arguments of a command.
 _CAUSES = {
     Delay.TRUSTED_TIME: (
@@ -31,7 +33,7 @@ _CAUSES = {
     ),
     Delay.STORE_CLOCK: (
         "the store's clock is behind the database's",
-        "correct the wrong clock. If the database's clock is right, you can also run raftstorage confirm-time",
+        "correct the wrong clock. If the database's clock is right, you can also run {confirm}",
     ),
     Delay.LOCAL_CLOCK: (
         "the pruning machine's clock, or the latest run that saved all databases, is behind the database's clock",
@@ -57,19 +59,18 @@ _CAUSES = {
     ),
     Delay.SUBSCRIBER: (
         "this subscriber has not read the transactions yet",
-        "let it catch up or, if it is obsolete, run raftstorage unsubscribe {subscriber}",
+        "let it catch up or, if it is obsolete, run {unsubscribe}",
     ),
     Delay.NEEDS_ADOPTION: (
         "this cluster was recovered or copied from the one that is backed up there",
-        "back a test copy up to another location. If it replaces the original, run "
-        "raftstorage backup adopt {location}",
+        "back a test copy up to another location. If it replaces the original, run {adopt}",
     ),
     Delay.DIVERGED: (
         "the backup has another history than the database",
         "first check whether a clone of this cluster has written to the backup (docs/operations/clones.md). If "
         "not, and the database has lost commits that the backup has, stop the applications and restore the backup "
         "(docs/operations/restore.md). Otherwise keep that backup, back up to a new location, and run "
-        "raftstorage unsubscribe {subscriber}",
+        "{unsubscribe}",
     ),
     Delay.OTHER_SOURCE: (
         "another copy of this cluster seems to be backing up there",
@@ -79,7 +80,7 @@ _CAUSES = {
     Delay.LOCATION_REFUSED: (
         "the job cannot use that location, and saves nothing",
         "read the job's log, and correct its location, key or permissions. If the job now has another location, "
-        "or is obsolete, run raftstorage unsubscribe {subscriber}",
+        "or is obsolete, run {unsubscribe}",
     ),
 }
 
@@ -93,19 +94,19 @@ def find_period_delay(requested: bytes, cutoff: bytes, last: bytes, now: float) 
     return Delay(cause=Delay.FUTURE_TIDS if is_ahead else Delay.WRONG_PERIOD, seconds=seconds)
 
 
-def quote_subscriber(name: str, option: str = "") -> str:
-    """Return the arguments of `unsubscribe` for a shell. `option` is empty, or begins with a space."""
-    if name.startswith("-"):  # a long location is cut off at any character
-        return f"{option} -- {quote_argument(name)}".lstrip()
-    return quote_argument(name) + option
-
-
-def explain_delay(delay: Delay, subscriber: str = "SUBSCRIBER", location: str = "LOCATION") -> tuple[str, str]:
+def explain_delay(
+    delay: Delay, subscriber: str = "SUBSCRIBER", location: str = "LOCATION", cluster: str = ANY_ADDRESS
+) -> tuple[str, str]:
     """Return why a job is held back, and what to do. A newer release may have reported an unknown cause."""
     reason, advice = _CAUSES.get(
         delay.cause, ("of a cause that this release does not know", "upgrade raftstorage")
     )
-    return reason, advice.format(subscriber=subscriber, location=location)
+    return reason, advice.format(
+        location=quote_argument(location),
+        confirm=format_command("confirm-time", cluster=split_database(cluster)[0]),
+        unsubscribe=format_command("unsubscribe", subscriber, cluster=cluster),
+        adopt=format_command("backup adopt", location, cluster=cluster),
+    )
 
 
 def describe_delay(subject: str, delay: Delay) -> str:

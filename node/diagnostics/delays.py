@@ -7,13 +7,12 @@ from collections.abc import Iterator, Sequence
 from typing import cast
 
 from raftstorage.node.diagnostics.finding import Finding
+from raftstorage.node.diagnostics.installation import Adviser
 from raftstorage.node.diagnostics.refusals import list_databases
-from raftstorage.node.diagnostics.status import NodeStatus, find_current_reply, leader_of
-from raftstorage.proto.addresses import UNIX_PREFIX, join_database
-from raftstorage.proto.delays import ALL_JOBS, describe_delay, explain_delay, quote_subscriber
+from raftstorage.node.diagnostics.status import NodeStatus, find_current_reply
+from raftstorage.proto.delays import ALL_JOBS, describe_delay, explain_delay
 from raftstorage.proto.settings.upkeep import PACK
 from raftstorage.proto.storage_pb2 import Delay
-from raftstorage.proto.util.text import quote_argument
 
 #: The name of a backup's subscriber: the location, which is cut off at the start if it is long, and a short id.
 _BACKUP_NAME = re.compile(r"(?=.{,99}$)(.+?)(/databases/[0-9a-f]{32})? [0-9a-f]{8}")
@@ -21,12 +20,9 @@ _BACKUP_NAME = re.compile(r"(?=.{,99}$)(.+?)(/databases/[0-9a-f]{32})? [0-9a-f]{
 
 def check_delays(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
     """Report each job that is held back, with the cause and the way out."""
-    leader = leader_of(statuses)
+    adviser = Adviser.from_statuses(statuses)
     for database in list_databases(find_current_reply(statuses)):
-        # Without the name, `unsubscribe` would act on the default database.
-        address = join_database(
-            (leader and leader.address) or "HOST:PORT", database.name if database.number else ""
-        )
+        cluster = adviser.locate(database.name if database.number else "")
         for held in database.held_jobs:
             delay = Delay(cause=cast(Delay.Cause, held.cause), seconds=held.seconds)
             if held.job == ALL_JOBS:
@@ -39,11 +35,5 @@ def check_delays(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
             # A store with a retention period refuses deletions by design.
             is_advisory = held.is_advisory or delay.cause == Delay.DELETION_REFUSED
             backup = _BACKUP_NAME.fullmatch(held.subscriber)
-            location = quote_argument(backup[1]) if backup else "LOCATION"
-            # Only this command ends the report of a job that has moved, so it must run as printed.
-            # The socket of an embedded database is no address for --cluster.
-            is_marker = delay.cause == Delay.LOCATION_REFUSED
-            needs_address = database.number or (is_marker and not address.startswith(UNIX_PREFIX))
-            option = f" --cluster {quote_argument(address)}" if needs_address else ""
-            _, advice = explain_delay(delay, quote_subscriber(held.subscriber, option), location)
+            _, advice = explain_delay(delay, held.subscriber, backup[1] if backup else "LOCATION", cluster)
             yield Finding(describe_delay(subject, delay), advice, advisory=is_advisory)

@@ -34,6 +34,7 @@ class NodeStatus:
         node_id: The id of the queried node, or 0 if only its address was known.
         age: Seconds since the node responded.
         is_pending: The first query is still in progress, so nothing is known about the node yet.
+        given: The addresses or the `embedded:` directory by which the user named the cluster, if any.
     """
 
     address: str
@@ -43,6 +44,7 @@ class NodeStatus:
     node_id: int = 0
     age: float = 0.0
     is_pending: bool = False
+    given: str = ""
 
     @property
     def name(self) -> str:

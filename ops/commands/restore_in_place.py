@@ -20,6 +20,7 @@ from raftstorage.ops.connect.clusters import open_cluster
 from raftstorage.ops.connect.other_databases import describe_choices, refuse_omission
 from raftstorage.ops.output.errors import CommandError
 from raftstorage.ops.output.terminal import echo, print_result, prompt
+from raftstorage.proto.commands import format_command
 from raftstorage.proto.databases import DEFAULT_DATABASE
 from raftstorage.proto.periods import refuse_doubt
 from raftstorage.proto.tids import format_tid_time
@@ -75,7 +76,8 @@ def run_in_place(
             echo(f"warning: {warning}", err=True)
         question = (
             "Stop queue workers first, or they repeat the jobs that were done since then, such as sending mail. "
-            "This also reverts the changes that are committed until it ends. Type yes to restore: "
+            "This also reverts the changes that are committed until it ends. "
+            f"Type yes to restore {' and '.join(databases)}: "
         )
         if not (dry_run or yes or prompt(question).lower() in ("y", "yes")):
             raise CommandError("nothing was restored")
@@ -101,11 +103,11 @@ def run_in_place(
         plans, tid, held_seconds = restore_in_place(list(zip(sources, targets, strict=True)), confirm)
     if tid is not None:
         others = "".join(f" --with {quote_argument(_name(each))}" for each in targets[1:])
+        undo = format_command("undo", tid.hex(), cluster=databases[0])
         text = (
             f"restored {format_count(sum(plan.objects for plan in plans), 'object')} in transaction {tid.hex()}, "
             f"and held writers for {held_seconds:.1f} s\n"
-            f"to reverse the restore: raftstorage undo {tid.hex()} "
-            f"--cluster {quote_argument(databases[0])}{others}"
+            f"to reverse the restore: {undo}{others}"
         )
     else:
         text = "dry run: nothing was changed" if dry_run else "nothing differs, so nothing was changed"

@@ -9,8 +9,8 @@ from raftstorage.ops.output.terminal import echo
 from raftstorage.ops.sites.pairing import SiteCatalog, SiteDatabase, pair_databases
 from raftstorage.ops.sites.replicator import EXPECTED_ERRORS
 from raftstorage.proto.addresses import join_database
+from raftstorage.proto.commands import format_command
 from raftstorage.proto.sites import BACKUP_PREFIX, is_backup
-from raftstorage.proto.util.text import quote_argument
 
 
 class MissingDatabaseCheck:
@@ -82,16 +82,14 @@ def _describe_copy(database: SiteDatabase, site: str, existing: Sequence[SiteDat
     is_taken = holder and not (holder.is_empty and holder.accepts_writes and is_backup(database.location))
     name = f"recovered-{database.id[:8]}" if is_taken else database.name
     location = join_database(site, name)
-    create = _format_command(site, "database", "create", name, "--if-missing")
+    create = format_command("database create --if-missing", name, cluster=site)
     if is_backup(database.location):
         # In later cuts, the name may mean another database. No prune changes this database's own location.
-        copy = _format_command(location, "restore", database.location.removeprefix(BACKUP_PREFIX), "--allow-empty")
+        copy = format_command(
+            "restore --allow-empty", database.location.removeprefix(BACKUP_PREFIX), cluster=location
+        )
     else:
-        follow = _format_command(location, "follow", database.location)
-        copy = f"{follow}, and while that runs, {_format_command(location, 'promote')}"
+        follow = format_command("follow", database.location, cluster=location)
+        copy = f"{follow}`, and while that runs, `{format_command('promote', cluster=location)}"
     reason = "Another database has its name here, so rename the copy afterwards. " if is_taken else ""
-    return f"{reason}Before its applications start, run {create}, then {copy}"
-
-
-def _format_command(cluster: str, *words: str) -> str:
-    return f"`raftstorage {' '.join(map(quote_argument, [*words, '--cluster', cluster]))}`"
+    return f"{reason}Before its applications start, run `{create}`, then `{copy}`"

@@ -29,6 +29,7 @@ from raftstorage.ops.tier.sweep import Sweep, SweepResult
 from raftstorage.ops.tier.transfer import find_defect, upload
 from raftstorage.ops.tier.verify import verify
 from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.commands import format_command
 from raftstorage.proto.stores.interface import File, Store, StoreError, Unavailable
 from raftstorage.proto.stores.locations import absolute_location
 from raftstorage.proto.stores.window import RequestWindow
@@ -444,5 +445,5 @@ class Offloader:
             return ""
         return (
             f"{format_count(found.defect_count, 'offloaded blob')} cannot be read from {self._store.name} "
-            f"({found.defects[0]}). Check the store's lifecycle rules, and run `raftstorage blobs repair`"
+            f"({found.defects[0]}). Check the store's lifecycle rules, and run `{format_command('blobs repair')}`"
         )

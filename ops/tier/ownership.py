@@ -17,6 +17,7 @@ from raftstorage.client.errors import ClientDisconnected, ClusterError
 from raftstorage.ops.tier.cluster import Epoch, TierCluster
 from raftstorage.ops.tier.errors import Halted, TierError
 from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.commands import format_command
 from raftstorage.proto.stores.interface import Exists, Missing, Store
 from raftstorage.proto.tier import (
     BLOBS_PREFIX,
@@ -37,6 +38,9 @@ MAX_RECORD_BYTES = 4096
 #: accept only the plain token as proof that they read the store to which that offloader writes.
 COMPLETED_SUFFIX = b"completed\n"
 _OWN_NAMES = {HALT_KEY, *(prefix.rstrip("/") for prefix in (BLOBS_PREFIX, EPOCHS_PREFIX, SWEEPS_PREFIX))}
+
+_ADOPT = format_command("blobs adopt")
+_REPAIR = format_command("blobs repair")
 
 
 class Owner(NamedTuple):
@@ -69,7 +73,7 @@ class Ownership:
             except (ValueError, KeyError, TypeError) as error:
                 raise TierError(
                     f"{self._store.name}/{key} is corrupt ({error!r}). Delete all {OWNER_PREFIX}* objects, and "
-                    "run `raftstorage blobs adopt`"
+                    f"run `{_ADOPT}`"
                 ) from error
         return owners
 
@@ -104,13 +108,13 @@ class Ownership:
         if state.epoch and not any(database.blobs for database in self._cluster.query().databases):
             raise TierError(
                 f"{self._store.name} is not this cluster's blob store, which was last at {state.location}. The "
-                "cluster has no offloaded blobs: to use the new location instead, run `raftstorage blobs adopt`"
+                f"cluster has no offloaded blobs: to use the new location instead, run `{_ADOPT}`"
             )
         if state.epoch:
             raise TierError(
                 f"{self._store.name} is not this cluster's blob store, which was last at {state.location}. Check "
-                "the location, and that it is mounted. If the store was lost, run `raftstorage blobs repair` and "
-                "`raftstorage blobs adopt`"
+                f"the location, and that it is mounted. If the store was lost, run `{_REPAIR}` and "
+                f"`{_ADOPT}`"
             )
         self._require_no_foreign_files()
         if any(name in _OWN_NAMES for name in self._store.names()) and not self.owners():
@@ -192,7 +196,7 @@ class Ownership:
         message = (
             f"the blob store {self._store.name} is halted: {sanitize_text(reason, 300)}. Blobs can still be read, "
             "but nothing is offloaded or deleted. Stop every other cluster that uses this store for good, and "
-            "then run `raftstorage blobs adopt`"
+            f"then run `{_ADOPT}`"
         )
         if not dry_run:
             with suppress(ClusterError):
@@ -203,7 +207,7 @@ class Ownership:
         if any(owner.history in reply.past for owner in owners):
             return TierError(
                 f"the blob store {self._store.name} belongs to the cluster from which this one was restored or "
-                "recovered. If that cluster is gone for good, run `raftstorage blobs adopt`"
+                f"recovered. If that cluster is gone for good, run `{_ADOPT}`"
             )
         return TierError(
             f"the blob store {self._store.name} belongs to another cluster (timeline "
