@@ -9,8 +9,7 @@ from typing import Annotated
 import typer
 from raftstorage.ops.arguments.options import JsonOption, duration_option, report_file_option
 from raftstorage.ops.bench import runner
-from raftstorage.ops.output.terminal import cli_command, echo, print_json
-from rich.console import Console
+from raftstorage.ops.output.terminal import cli_command, create_console, echo, print_json
 
 
 @cli_command
@@ -45,4 +44,4 @@ def bench(
     if as_json:
         print_json(result.as_json())
     else:
-        runner.print_result(result, Console())
+        runner.print_result(result, create_console())

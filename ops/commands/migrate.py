@@ -146,7 +146,7 @@ class _MigrationProgress(TerminalProgress):
     """A progress bar for the running step. Prints a line when a step completes."""
 
     def __init__(self, *, quiet: bool, dry_run: bool) -> None:
-        super().__init__(TaskProgressColumn(), TextColumn("{task.fields[count]}"))
+        super().__init__(TaskProgressColumn(), TextColumn("{task.fields[count]}", markup=False))
         self._quiet = quiet
         self._done = "would be done" if dry_run else "done"
         self._task: Any = None

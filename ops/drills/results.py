@@ -285,8 +285,8 @@ def print_outcome(outcome: Outcome, console: Console) -> None:
     table.add_column()
     table.add_column(justify="right")
     for figure in statistics(outcome):
-        colour = "" if figure.good is None else "[bold green]" if figure.good else "[bold red]"
-        table.add_row(figure.name, colour + figure.value)
+        colour = "" if figure.good is None else "bold green" if figure.good else "bold red"
+        table.add_row(figure.name, Text(figure.value, colour))
     console.print(table)
     for style, texts in (
         ("", map(str, outcome.clusters)),
@@ -297,4 +297,4 @@ def print_outcome(outcome: Outcome, console: Console) -> None:
         for text in texts:
             console.print(Text(escape_controls(text), style), soft_wrap=True)
     if outcome.ok:
-        console.print("[bold green]passed[/]")
+        console.print("passed", style="bold green")

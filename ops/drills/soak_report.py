@@ -22,6 +22,7 @@ from raftstorage.ops.drills.soak_metrics import (
 from raftstorage.proto.util.text import format_size
 from rich.console import Console
 from rich.table import Table
+from rich.text import Text
 
 MIB = 1 << 20
 _BARS = "▁▂▃▄▅▆▇█"
@@ -249,7 +250,7 @@ def print_report(report: SoakReport, console: Console) -> None:
         if verdict.skip_reason:
             level = median(value for _, value in second_half(each.points) or [(0, 0.0)])
             figures = [_format_value(level, unit), "", ""]
-        table.add_row(each.subject, each.name, sparkline(each.points), *figures, f"[{colour}]{verdict.label}[/]")
+        table.add_row(each.subject, each.name, sparkline(each.points), *figures, Text(verdict.label, colour))
     console.print(table)
     console.print(
         "Drift is measured over the second half of the run, or of each process's lifetime if a restart "
@@ -269,7 +270,7 @@ def print_report(report: SoakReport, console: Console) -> None:
         highlight=False,
     )
     for what in (*report.unexpected_exits, *report.wrong_reads[:10], *commits.describe_problems()):
-        console.print(what, style="red", markup=False)
+        console.print(what, style="red")
     for each in report.drifting:
-        console.print(f"drifts: {each.subject}, {each.name}", style="red", markup=False)
-    console.print("[bold green]passed[/]" if report.ok else "[bold red]failed[/]")
+        console.print(f"drifts: {each.subject}, {each.name}", style="red")
+    console.print(Text("passed", "bold green") if report.ok else Text("failed", "bold red"))

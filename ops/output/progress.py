@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from typing import Any, ClassVar, TypeVar
 
+from raftstorage.ops.output.terminal import create_console
 from raftstorage.ops.supervision import report_progress
 from rich.console import Console
 from rich.progress import (
@@ -41,7 +42,7 @@ class TerminalProgress(Progress):
     _started: ClassVar[list[TerminalProgress]] = []
 
     def __init__(self, *columns: ProgressColumn, console: Console | None = None) -> None:
-        console = console or Console(stderr=True)
+        console = console or create_console(stderr=True)
         super().__init__(
             TextColumn("{task.description}", markup=False),
             BarColumn(),
@@ -50,7 +51,7 @@ class TerminalProgress(Progress):
             console=console,
             transient=True,
             refresh_per_second=REFRESHES_PER_SECOND,
-            redirect_stdout=Console().is_terminal,  # Output that goes to a pipe must not move to standard error.
+            redirect_stdout=create_console().is_terminal,  # Output that goes to a pipe must not move to standard error.
             disable=not console.is_terminal or threading.current_thread() is not threading.main_thread(),
         )
 
