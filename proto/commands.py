@@ -1,7 +1,7 @@
 """Builds the commands that messages advise.
 
-The rule: a printed command that changes a cluster has --cluster. Without that option, it would act on the cluster in
-RAFTSTORAGE_URI. The value is the address that the user gave or, if the code cannot know it, a placeholder.
+The rule: a printed command that changes a cluster has --cluster. Without that option, it would act on the cluster
+in RAFTSTORAGE_URI. The value is the address that the user gave or, if the code cannot know it, a placeholder.
 """
 
 from __future__ import annotations

@@ -51,7 +51,7 @@ class TerminalProgress(Progress):
             console=console,
             transient=True,
             refresh_per_second=REFRESHES_PER_SECOND,
-            redirect_stdout=create_console().is_terminal,  # Output that goes to a pipe must not move to standard error.
+            redirect_stdout=create_console().is_terminal,  # Output to a pipe must not move to standard error.
             disable=not console.is_terminal or threading.current_thread() is not threading.main_thread(),
         )
 

@@ -421,6 +421,6 @@ def test_a_mistyped_first_location_can_be_replaced(
     run("blobs", "offload", tmp_path / "typo", "--cluster", site.addresses, "--dry-run")
     assert f"reads blobs from {site.store}. Offloading will fail" in caplog.text
     run("blobs", "offload", tmp_path / "typo", "--cluster", site.addresses, status=1)
-    assert "to use the new location instead, run `raftstorage blobs adopt`" in site.blobs("offload", status=1)
+    assert "to use the new location instead, run `raftstorage blobs adopt" in site.blobs("offload", status=1)
     site.blobs("adopt", "--yes")
     assert site.offload()["blobs"] == 2

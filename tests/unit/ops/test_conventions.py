@@ -84,7 +84,7 @@ def test_pack_refuses_a_uri_that_forbids_it(option: str, advice: str, tmp_path: 
     for number in range(2):
         assert run(app, ["shell", uri, "-c", f"root['n'] = {number}; transaction.commit()"]).exit_code == 0
     history = run(app, ["log", f"{uri}?{option}"]).stdout
-    refused = run(app, ["pack", "--days=0", f"{uri}?{option}"])
+    refused = run(app, ["pack", "--days=0", "--collect", f"{uri}?{option}"])
     assert (refused.exit_code, advice in refused.stderr) == (2, True)
     assert run(app, ["log", uri]).stdout == history != ""
 

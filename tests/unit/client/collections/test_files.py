@@ -384,3 +384,9 @@ def test_headings_without_letters_match_only_exactly(invoices):
         load_csv(invoices, io.StringIO("%,note\n19,a"), columns={"#": "number"})
     load_csv(invoices, io.StringIO(",#,note\n0,7,a"), columns={"": None, "#": "number"})
     assert invoices.find().values("number", "note") == [{"number": 7, "note": "a"}]
+
+
+@pytest.mark.parametrize("dump", [dump_csv, dump_jsonl])
+def test_a_new_dump_is_private(tmp_path, dump):
+    dump([{"card": "secret"}], tmp_path / "dump")
+    assert not (tmp_path / "dump").stat().st_mode & 0o007

@@ -16,6 +16,7 @@ from raftstorage.ops.admin import polling
 from raftstorage.ops.admin.status import print_findings, print_status_table
 from raftstorage.ops.admin.status_json import as_json
 from raftstorage.ops.cli import app
+from raftstorage.ops.output.terminal import create_console
 from raftstorage.proto import admin_pb2 as pb
 from raftstorage.proto.tids import timestamp_tid
 from rich.console import Console
@@ -190,7 +191,7 @@ def test_a_client_that_blocks_others_is_reported() -> None:
     assert found.text == (
         'client "[red]slow" (process 7 on web-1) has held object 0x1 (a.B) for 6 s, and 3 transactions wait for it'
     )
-    assert found.advice.endswith("To release it now: raftstorage clients end 1f1f1f1f")
+    assert found.advice.endswith("To release it now: raftstorage clients end 1f1f1f1f --cluster 127.0.0.1:7441")
 
 
 @pytest.mark.parametrize("is_selected", [False, True])
@@ -229,7 +230,7 @@ def test_contended_objects_are_listed_by_class(capsys) -> None:
     leader = node(1, "leader", 1)
     for oid, (name, conflicts) in enumerate([("", 4), ("[red]a.B", 3), ("[red]a.B", 2)]):
         leader.reply.contended.add(oid=oid.to_bytes(8, "big"), class_name=name, conflicts=conflicts)
-    print_findings([leader], Console())
+    print_findings([leader], create_console())
     assert capsys.readouterr().out.splitlines()[1:3] == [
         "recent conflicts: 5 on [red]a.B (0x1, 0x2)",
         "recent conflicts: 4 on an unknown class (0x0)",
@@ -609,7 +610,7 @@ def test_a_missing_backup_is_a_finding() -> None:
     leader.reply.selected.copies.append(pb.Copy(name="/mnt/site 12345678", tid=b"\1" * 8, missing=True))
     (finding,) = diagnose([leader])
     assert "missing from its location" in finding.text
-    assert finding.advice.endswith("raftstorage unsubscribe '/mnt/site 12345678'")
+    assert finding.advice.endswith("raftstorage unsubscribe '/mnt/site 12345678' --cluster 127.0.0.1:7441")
 
 
 def test_subscribers_are_shown_with_their_problems(capsys: pytest.CaptureFixture[str]) -> None:
@@ -632,7 +633,9 @@ def test_subscribers_are_shown_with_their_problems(capsys: pytest.CaptureFixture
     leader.reply.copies.append(bad)
     leader.reply.selected.copies.append(bad)
     old, problem, incomplete = diagnose([leader])
-    assert "2.0 days old" in old.text and old.advice.endswith("raftstorage unsubscribe 'a b'")
+    assert "2.0 days old" in old.text and old.advice.endswith(
+        "raftstorage unsubscribe 'a b' --cluster 127.0.0.1:7441"
+    )
     assert "no room" in problem.text and "a pack" in incomplete.text
     print_findings([leader], Console(width=200))
     shown = capsys.readouterr().out
