@@ -155,6 +155,7 @@ class Pack:
         garbage_objects: The number of garbage objects found so far.
         garbage_bytes: The total size of those objects.
         unless_marked: Whether setting the keep-garbage mark stops the garbage collection.
+        is_unreferenced: Whether the operator has stated that no other database refers to this database.
     """
 
     pack_id: bytes = b""
@@ -170,6 +171,12 @@ class Pack:
         return (self.tid or Z64) + bytes([self.collect]) + self.garbage_objects.to_bytes(8)
 
     unless_marked: bool = False
+    is_unreferenced: bool = False
+
+    @property
+    def follows_other_databases(self) -> bool:
+        """Whether the references of the cluster's other databases keep objects."""
+        return self.unless_marked and not self.is_unreferenced
 
 
 class MarkProgress(NamedTuple):

@@ -6,9 +6,8 @@ import re
 from collections.abc import Iterator
 from dataclasses import dataclass, field
 
-from raftstorage.client.storage.multidb import LIST_REFERENCE_OPCODES
 from raftstorage.ops.inspection.pickle_reader import summarize
-from raftstorage.proto.records import is_wrapped, unwrap
+from raftstorage.proto.records import LIST_REFERENCE_OPCODES, is_wrapped, unwrap
 from raftstorage.proto.util.text import format_count
 
 #: An oid and a tid.

@@ -202,6 +202,7 @@ class Subscriptions:
             ]
             # An explicit request to collect overrides the keep-garbage mark, but only at its own tid.
             remaining.unless_marked = bool(collecting) and all(each.unless_marked for each in collecting)
+            remaining.is_unreferenced = any(each.is_unreferenced for each in collecting)
             self.waiting_pack = remaining
             changes.append(("packing", _WAITING_KEY, seal(remaining.SerializeToString(deterministic=True))))
         elif waiting is not None and waiting.tid <= packed:
