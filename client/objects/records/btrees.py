@@ -7,19 +7,15 @@ the transaction ends. The placeholder raises the error one step later, where BTr
 
 from __future__ import annotations
 
-from functools import lru_cache
 from typing import Any
+
+from raftstorage.client.zodb.btree_leaves import is_tree_class
 
 
 def is_tree(value: object) -> bool:
     """Return whether `value` is a BTree or TreeSet, or an interior node of such a tree."""
     cls: type = type(value)
     return is_tree_class(cls)
-
-
-@lru_cache(1024)
-def is_tree_class(cls: type) -> bool:
-    return hasattr(cls, "max_leaf_size")
 
 
 def find_inline_leaf(obj: Any) -> Any:
