@@ -11,18 +11,19 @@ from typing import Any, NamedTuple
 from raftstorage.client.objects.changes.commit_plan import PendingRecord
 from raftstorage.client.objects.mvcc import Snapshot
 from raftstorage.client.zodb import POSException, blob
+from raftstorage.client.zodb.savepoint_blobs import BlobVersion
 
 #: Savepoint records beyond this total size are moved from memory to a temporary file.
 MAX_MEMORY_BYTES = 1 << 20
 
 
 class _RecordLocation(NamedTuple):
-    """The position of a record in the savepoint file. `blob` is the path of the blob's file, if any."""
+    """The position of a record in the savepoint file. `blob` owns the blob's file, if any."""
 
     offset: int
     size: int
     serial: bytes
-    blob: str | None
+    blob: BlobVersion | None
 
 
 class SavepointState(NamedTuple):
@@ -57,10 +58,9 @@ class SavepointStore(Mapping[bytes, PendingRecord]):
         except BaseException as error:  # A failed move from memory to disk loses the earlier records, too.
             self._write_error = error
             raise
-        if file is not None:
-            file = self._move_blob_file(file)
+        version = None if file is None else self._move_blob_file(file)
         self._end += len(record)
-        self._locations[oid] = _RecordLocation(self._end - len(record), len(record), serial, file)
+        self._locations[oid] = _RecordLocation(self._end - len(record), len(record), serial, version)
 
     def require_intact(self) -> None:
         """Raise StorageError if a write has failed, so that the store cannot be trusted."""
@@ -70,14 +70,14 @@ class SavepointStore(Mapping[bytes, PendingRecord]):
                 "transaction, and check the free space in the temporary directory"
             ) from self._write_error
 
-    def _move_blob_file(self, file: str) -> str:
+    def _move_blob_file(self, file: str) -> BlobVersion:
         if self._blobs is None:
             where = self._snapshot.storage.temporaryDirectory()
             self._blobs = tempfile.TemporaryDirectory(prefix="savepoints", dir=where)
         self._blob_count += 1
         path = str(Path(self._blobs.name, f"{self._blob_count}{blob.SAVEPOINT_SUFFIX}"))
         blob.rename_or_copy_blob(file, path, chmod=False)
-        return path
+        return BlobVersion(path)
 
     def load(self, oid: bytes) -> tuple[bytes, bytes]:
         location = self._locations.get(oid)
@@ -88,8 +88,8 @@ class SavepointStore(Mapping[bytes, PendingRecord]):
         return self._file.read(location.size), location.serial
 
     def __getitem__(self, oid: bytes) -> PendingRecord:
-        file = self._locations[oid].blob
-        return PendingRecord(*self.load(oid), file)
+        version = self._locations[oid].blob
+        return PendingRecord(*self.load(oid), None if version is None else version.path)
 
     def __contains__(self, oid: object) -> bool:
         return oid in self._locations
@@ -113,13 +113,16 @@ class SavepointStore(Mapping[bytes, PendingRecord]):
 
     def loadBlob(self, oid: bytes, serial: bytes) -> str:  # noqa: N802
         location = self._locations.get(oid)
-        return self._snapshot.loadBlob(oid, serial) if location is None or location.blob is None else location.blob
+        if location is None or location.blob is None:
+            return self._snapshot.loadBlob(oid, serial)
+        return location.blob.path
 
     def openCommittedBlobFile(self, oid: bytes, serial: bytes, of: Any = None) -> Any:  # noqa: N802
         location = self._locations.get(oid)
         if location is None or location.blob is None:
             return self._snapshot.openCommittedBlobFile(oid, serial, of)
-        return Path(location.blob).open("rb") if of is None else blob.BlobFile(location.blob, "r", of)
+        path = location.blob.path
+        return Path(path).open("rb") if of is None else blob.BlobFile(path, "r", of)
 
     def __iter__(self) -> Iterator[bytes]:
         """Iterate over the stored oids in sorted order."""
