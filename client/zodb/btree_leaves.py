@@ -1,7 +1,7 @@
 """Keeps ZODB's connections from storing a BTree's leaf twice.
 
-A node pickles its only leaf inline if the leaf has no oid. Below the root, another node refers to that leaf too, and
-may give it an oid later. The tree would then have one copy of the leaf for lookups, and another for iteration.
+A node pickles its only leaf inline if the leaf has no oid. Below the root, another node refers to that leaf too,
+and may give it an oid later. The tree would then have one copy of the leaf for lookups, and another for iteration.
 The rule: a node whose only leaf has got an oid is stored again, and then refers to the leaf.
 """
 

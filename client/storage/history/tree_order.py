@@ -13,6 +13,7 @@ from typing import Any, Protocol
 from raftstorage.client.routing.payload import Record
 from raftstorage.client.storage.guards import is_transient
 from raftstorage.client.zodb import POSException
+from raftstorage.client.zodb.btree_leaves import is_tree_class
 from raftstorage.client.zodb.record_view import RecordView, find_imported_class
 from raftstorage.proto.records import record_class
 
@@ -59,7 +60,7 @@ class TreeOrderCheck:
     def _is_tree(self, oid: bytes) -> bool:
         data = self._pending[oid].data
         named = record_class(self._decode(data)) if data else None
-        return named is not None and _is_tree_class(self._find_class(named.module, named.name))
+        return named is not None and is_tree_class(self._find_class(named.module, named.name))
 
     def _hides_key(self, oid: bytes) -> bool:
         view = RecordView(self._load_undone, self._find_class)
@@ -81,10 +82,6 @@ class TreeOrderCheck:
         return self._decode(data)
 
 
-def _is_tree_class(cls: type) -> bool:
-    return hasattr(cls, "max_leaf_size")
-
-
 def _read_boundaries(view: RecordView, record: bytes) -> dict[tuple[bytes, bytes], Any]:
     """Return the keys of an interior node, by the oids of the two children that each key separates."""
     state = view.read_state(record)
@@ -99,7 +96,7 @@ def _is_crossed(boundary: Any, left: Any, right: Any) -> bool:
 def _find_leaf(node: Any, position: int) -> Any:
     """Return the first (`position` 0) or the last (-1) leaf below a node."""
     for _ in range(MAX_TREE_DEPTH):
-        if not _is_tree_class(type(node)):
+        if not is_tree_class(type(node)):
             return node
         node = node.__getstate__()[0][position]
     raise ValueError("corrupt BTree: depth limit exceeded (possible cycle)")

@@ -42,7 +42,10 @@ def change(tree, model, rng):
 def test_random_commits_hide_no_key(opener, cls, savepoint_share):
     protect_zodb_connections()
     rng, manager = random.Random(1), transaction.TransactionManager()
-    with closing(opener(MemoryStorage())) as db, closing(db.open(manager)) as connection:
+    with (
+        closing(opener(MemoryStorage())) as db,
+        closing((db.open if opener is ZODB.DB else db.connect)(manager)) as connection,
+    ):
         for _ in range(120):
             if "tree" not in connection.root() or rng.random() < 0.1:
                 connection.root()["tree"], model = cls(), set()

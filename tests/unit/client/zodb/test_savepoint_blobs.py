@@ -25,7 +25,10 @@ def read_blobs(root):
 def test_random_savepoints_agree_with_a_model(opener, tmp_path):
     rng, manager = random.Random(1), transaction.TransactionManager()
     storage = ClientStorage(f"embedded:{tmp_path}/data", blob_dir=tmp_path / "blobs")
-    with closing(opener(storage)) as db, closing(db.open(manager)) as connection:
+    with (
+        closing(opener(storage)) as db,
+        closing((db.open if opener is ZODB.DB else db.connect)(manager)) as connection,
+    ):
         root = connection.root()
         root.update(a=Blob(b""), b=Blob(b""))
         manager.commit()
