@@ -229,3 +229,16 @@ def test_a_veto_joins_only_an_open_transaction(status):
     for _ in range(2):
         guards.veto_commit(current, None, "object", Mock())
     assert [each.sortKey() for each in joined] == ([] if status == "Committing" else ["", ""])
+
+
+@pytest.mark.parametrize("is_lagging", [False, True])
+def test_a_replica_with_the_snapshot_answers_a_historical_load_which_is_then_not_cached(loader, is_lagging):
+    def mock_load(oid, before, at_least, lower, *_):
+        assert at_least == LAST and (not is_lagging or lower(oid, at_least) == OLDER)
+        return REMOTE
+
+    loader.cache.start(LAST)
+    loader.read_ahead.choose_as_of = lambda snapshot: LAST
+    loader.cluster.load.side_effect = mock_load
+    assert loader.load_before(OID, next_tid(OLDER))[0] == b"remote"
+    assert loader.cache.has(OID, BEFORE) is not is_lagging

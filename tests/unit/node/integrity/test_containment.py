@@ -10,7 +10,8 @@ from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
-from raftstorage.client import ClientStorage
+import ZODB
+from raftstorage.client import ClientStorage, DataCorrupt
 from raftstorage.node.datadir.integrity_record import PREVIOUS_DATABASE, RECORD_FILE
 from raftstorage.node.engine.store.blob_files import LinkedBlobFiles
 from raftstorage.node.recover import recover
@@ -173,3 +174,19 @@ def test_recover_reports_the_finding_and_keeps_it_with_the_previous_database(sit
     site.wait_for_problem(1, ALONE)
     site.commit()
     assert {path: path.read_bytes() for path in kept.iterdir()} == files
+
+
+@pytest.mark.parametrize("is_current", [False, True])
+def test_an_undo_reports_a_lost_record(site, is_current):
+    with closing(ZODB.DB(ClientStorage(site.nodes.addresses, wait_timeout=SECONDS))) as db:
+        tids = []
+        for number in range(3):
+            with db.transaction() as connection:
+                connection.root.number = number
+            tids.append(db.lastTransaction())
+        lost = tids[-1 if is_current else -2]
+        store = site.nodes.nodes[1].driver.databases.shared.store
+        site.nodes.call(lambda: store.write([("records", bytes(8) + lost, None)]))
+        with pytest.raises(DataCorrupt), db.transaction() as connection:
+            db.undo(lost, connection.transaction_manager.get())
+    site.wait_for_problem(1, ALONE)
