@@ -33,8 +33,9 @@ class _Participant:
             entry.index, commit, sequence
         )
 
-    def write(self, index: int, checked: CheckedCommit) -> ApplyResult:
-        result = self.engine.commits.write(index, checked, self._changes)
+    def write(self, index: int, checked: CheckedCommit, changed_databases: int) -> ApplyResult:
+        joint_parts = changed_databases if changed_databases > 1 and checked.has_records else 0
+        result = self.engine.commits.write(index, checked, self._changes, joint_parts)
         self.engine.end_entry(self._changes, self._expired_id)
         return result
 
@@ -59,7 +60,10 @@ def stage_joint_commit(entry: Entry, engines: Mapping[int, Engine]) -> ApplyResu
     checks = [each.check(entry) for each in participants]
     passed = [each for each in checks if isinstance(each, CheckedCommit)]
     if len(passed) == len(named):
-        results = [each.write(entry.index, checked) for each, checked in zip(participants, passed, strict=True)]
+        changed = sum(each.has_records for each in passed)
+        results = [
+            each.write(entry.index, checked, changed) for each, checked in zip(participants, passed, strict=True)
+        ]
     else:
         for each in participants:
             each.discard()
