@@ -74,7 +74,7 @@ def test_two_leaders_killed_under_two_writers(tmp_path: Path) -> None:
 @pytest.mark.timeout(290)
 def test_remaining_drills_run_once_on_one_cluster(disk_directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     terminal = Console(file=(screen := StringIO()), force_terminal=True, no_color=True, width=120)
-    monkeypatch.setattr("raftstorage.ops.output.progress.Console", lambda **_: terminal)
+    monkeypatch.setattr("raftstorage.ops.output.progress.create_console", lambda **_: terminal)
     monkeypatch.setattr("raftstorage.ops.child.subprocess", FORKING_SUBPROCESS)
     lines: list[str] = []
     short = {each.name: replace(each, times=1, min_fault_seconds=0.0) for each in DRILLS[1:]}

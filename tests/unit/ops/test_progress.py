@@ -42,7 +42,7 @@ def database(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
 def test_a_terminal_shows_a_bar_with_a_total(monkeypatch: pytest.MonkeyPatch) -> None:
     for command, title in LONG_COMMANDS.items():
         terminal = Console(file=(screen := StringIO()), force_terminal=True, no_color=True, width=120)
-        monkeypatch.setattr(progress, "Console", lambda terminal=terminal, **_: terminal)
+        monkeypatch.setattr(progress, "create_console", lambda terminal=terminal, **_: terminal)
         done = CliRunner().invoke(app, command.split())
         assert done.exit_code == 0, done.output
         assert re.search(rf"{title}.*\d/[1-9]", screen.getvalue()), command
@@ -62,7 +62,7 @@ def test_revert_counts_the_objects_that_it_reads_and_writes(monkeypatch: pytest.
         before = db.storage.lastTransaction().hex()
         db.run(lambda connection: connection.root["folder"][0].clear())
     terminal = Console(file=(screen := StringIO()), force_terminal=True, no_color=True, width=120)
-    monkeypatch.setattr(progress, "Console", lambda **_: terminal)
+    monkeypatch.setattr(progress, "create_console", lambda **_: terminal)
     done = CliRunner().invoke(app, ["revert", "folder", "--at", before, "--cluster", "embedded:data"])
     assert done.exit_code == 0, done.output
     assert re.search(r"reading.* 3/3 objects.*reverting.* 1/1 objects", screen.getvalue(), re.DOTALL)

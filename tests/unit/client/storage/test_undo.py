@@ -12,7 +12,7 @@ import pytest
 import transaction
 import ZODB
 from persistent.TimeStamp import TimeStamp
-from raftstorage.client import ClientStorage
+from raftstorage.client import ClientStorage, DataCorrupt
 from raftstorage.client.storage.errors import PackedAway
 from raftstorage.client.storage.history import transaction_reader
 from raftstorage.client.storage.history.snapshot_reader import SnapshotReader
@@ -297,7 +297,7 @@ def test_an_undo_fails_if_a_listed_record_is_missing(
     second = commit(storage, {storage.new_oid(): (z64, b"2")})
     listing = pb.CommittedTransaction(tid=second, records=[pb.StoredRecord(oid=oid)])
     monkeypatch.setattr(SnapshotReader, "iter_transaction", lambda *_, **__: iter([listing]))
-    with pytest.raises(POSException.UndoError):
+    with pytest.raises(DataCorrupt):
         undo(storage, second)
     assert storage.load(oid) == (b"1", first)
 

@@ -46,6 +46,7 @@ def test_random_commits_hide_no_key(opener, cls, savepoint_share):
         closing(opener(MemoryStorage())) as db,
         closing((db.open if opener is ZODB.DB else db.connect)(manager)) as connection,
     ):
+        empty_cache = connection.cacheMinimize if opener is ZODB.DB else connection.cache.minimize
         for _ in range(120):
             if "tree" not in connection.root() or rng.random() < 0.1:
                 connection.root()["tree"], model = cls(), set()
@@ -54,12 +55,12 @@ def test_random_commits_hide_no_key(opener, cls, savepoint_share):
                 change(connection.root()["tree"], model, rng)
                 if rng.random() < savepoint_share:
                     savepoint, saved = manager.savepoint(), model.copy()
-                    connection.cacheMinimize()
+                    empty_cache()
             if savepoint is not None and rng.random() < 0.3:
                 savepoint.rollback()
                 model = saved
             manager.commit()
-            connection.cacheMinimize()
+            empty_cache()
             tree = connection.root()["tree"]
             tree._check()
             assert list(tree) == [key for key in KEYS if key in tree] == sorted(model)

@@ -54,5 +54,6 @@ def test_random_savepoints_agree_with_a_model(opener, tmp_path):
                 needed = {each for state in (current, *(state for _, state in live)) for each in state.values()}
                 assert sorted(path.read_bytes() for path in tmp_path.rglob("*.spb")) == sorted(needed - committed)
             manager.commit()
-            connection.cacheMinimize()
+            root["a"]._p_invalidate()
+            root["b"]._p_invalidate()
             assert read_blobs(root) == current
