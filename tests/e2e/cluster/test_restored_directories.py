@@ -199,3 +199,18 @@ def test_applications_do_not_follow_a_member_that_was_started_alone(
             cluster.kill(voter)
         # A client of the single node may list addresses of nodes that do not run yet.
         assert open_storage(cluster.addresses).lastTransaction() < latest
+
+
+@pytest.mark.parametrize("has_commit", [False, True])
+def test_a_first_node_without_its_directory_exits_once_its_cluster_calls(tmp_path: Path, has_commit: bool) -> None:
+    with ForkedCluster(nodes=1, directory=tmp_path / "one") as cluster:
+        add_member(cluster)
+        assert cluster.stop(0) == 0
+        cluster.pause(1)
+        with ServeProcess(tmp_path / "empty", "--listen", cluster.address(0)) as empty:
+            ClientStorage(cluster.address(0), wait_timeout=SECONDS).close()
+            if has_commit:
+                ZODB.DB(ClientStorage(cluster.address(0), wait_timeout=SECONDS)).close()
+            cluster.resume(1)
+            status, output = empty.wait_for_exit()
+        assert status == 5 and "another cluster expects its member" in output
