@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import errno
 import os
+import shutil
 import socket
+import subprocess
 import sys
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import closing, contextmanager, nullcontext
@@ -89,3 +91,25 @@ def test_a_failed_lookup_admits_nobody(tmp_path: Path, monkeypatch: pytest.Monke
         monkeypatch.setattr(accounts, "find_owner", fail_without_netlink)
         with pytest.raises(grpc.RpcError, match="cannot identify the caller"):
             AdminStub(channel).Status(StatusRequest(), timeout=SECONDS)
+
+
+@pytest.mark.integration
+@pytest.mark.parametrize(
+    ("namespaces", "user", "flags", "is_refused"),
+    [
+        ("-U", NOBODY, [], True),
+        ("-U", NOBODY, ["--insecure"], False),
+        ("-U", 10001, [], False),
+        ("-Un", NOBODY, [], False),
+    ],
+)
+def test_a_node_that_cannot_recognize_its_own_account_refuses_to_start(
+    tmp_path: Path, namespaces: str, user: int, flags: list[str], is_refused: bool
+) -> None:
+    unshare = ["unshare", namespaces, f"--map-user={user}"]
+    if not shutil.which("unshare") or subprocess.run([*unshare, "true"], check=False).returncode:
+        pytest.skip("this system allows no user namespaces")
+    node = [sys.executable, "-P", "-m", "raftstorage.node", "--check", f"--dir={tmp_path}/data", "--alone"]
+    command = [*unshare, *node, "--listen=127.0.0.1:7441", *flags]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert (bool(done.returncode), "as the user nobody" in done.stderr) == (is_refused, is_refused), done.stderr
