@@ -201,3 +201,9 @@ def test_an_upgrade_restarts_no_node_without_the_operators_settings(machines, tm
     status, output = type_commands(machines, read_blocks(OPERATIONS, "Upgrade")[1])
     assert status and "production.md#start-the-cluster" in output, output
     assert not (tmp_path / "changes").exists()
+
+
+@pytest.mark.parametrize("bucket", ["s3://site-backups", "s3://site-backups/"])
+def test_a_restore_does_not_rename_a_bucket(machines, tmp_path, bucket):
+    (tmp_path / "node.toml").write_text(OPTIONS.replace("s3://backups/site", bucket))
+    assert_stops(machines, RESTORE[2], "is a whole bucket")

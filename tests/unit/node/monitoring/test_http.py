@@ -131,3 +131,18 @@ def test_leaked_connections_are_closed_and_do_not_lock_out_a_scraper(tmp_path: P
             each.close()
         server.shutdown()
         server.server_close()
+
+
+def test_a_checker_that_hangs_up_during_tls_leaves_no_traceback(monkeypatch, capfd, caplog) -> None:
+    def mock_write(self, data):
+        raise ssl.SSLEOFError
+
+    monkeypatch.setattr("socketserver._SocketWriter.write", mock_write)
+    server = start_http_server(CollectorRegistry(), "127.0.0.1", 0)
+    try:
+        with pytest.raises(ConnectionError):
+            urllib.request.urlopen(f"http://127.0.0.1:{server.server_port}/metrics")
+    finally:
+        server.shutdown()
+        server.server_close()
+    assert "Traceback" not in capfd.readouterr().err + caplog.text

@@ -151,3 +151,11 @@ def test_a_secret_that_returns_after_its_ca_was_replaced_is_renewed(api: MockApi
     assert not api.accepts("node", api.read("app"))
     api.run()
     assert api.accepts("node", api.read("app")) and api.accepts("app", api.read("node"))
+
+
+@pytest.mark.parametrize(("value", "is_revoked"), [("true", True), ("false", False), ("now", False)])
+def test_only_a_true_annotation_revokes(api: MockApi, value: str, is_revoked: bool) -> None:
+    certificate = api.read("app")
+    api.annotate("app", REVOKE_ANNOTATION, value)
+    api.run()
+    assert api.accepts("node", certificate) is not is_revoked
