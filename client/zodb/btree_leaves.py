@@ -24,7 +24,8 @@ def store_parents_of_new_leaves(connection: Any, transaction: Any) -> None:
     """Apply the rule to the objects that a connection has just stored, for a commit or a savepoint."""
     created = connection._creating
     for obj in chain(connection._registered_objects, map(connection._cache.get, created)):
-        if is_tree_class(type(obj)) and obj._p_changed is not None:
+        cls: type = type(obj)
+        if is_tree_class(cls) and obj._p_changed is not None:
             leaf = getattr(obj, "_firstbucket", None)
             if leaf is not None and leaf._p_oid in created and _is_only_child(obj, leaf):
                 record = ObjectWriter(obj).serialize(obj)

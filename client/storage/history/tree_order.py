@@ -96,7 +96,8 @@ def _is_crossed(boundary: Any, left: Any, right: Any) -> bool:
 def _find_leaf(node: Any, position: int) -> Any:
     """Return the first (`position` 0) or the last (-1) leaf below a node."""
     for _ in range(MAX_TREE_DEPTH):
-        if not is_tree_class(type(node)):
+        cls: type = type(node)
+        if not is_tree_class(cls):
             return node
         node = node.__getstate__()[0][position]
     raise ValueError("corrupt BTree: depth limit exceeded (possible cycle)")
