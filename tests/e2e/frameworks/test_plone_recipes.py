@@ -156,6 +156,11 @@ def test_the_script_changes_nothing_if_it_would_lose_a_protection(
     assert {path: path.read_text() for path in tmp_path.glob("etc/*")} == before
 
 
+def test_the_script_offers_no_equivalent_of_keep_history(tmp_path: Path) -> None:
+    generate(tmp_path, "<relstorage>\n keep-history false\n</relstorage>")
+    assert "keeps history until a pack" in run_script(tmp_path).stderr
+
+
 def test_the_script_names_every_setting_that_it_drops(tmp_path: Path) -> None:
     section = "<relstorage>\n # a comment\n read-only false\n<postgresql>\n dsn password=secret\n</postgresql>"
     generate(tmp_path, f"<blobstorage>\n blob-dir blobs\n{section}\n</relstorage>\n</blobstorage>")

@@ -56,19 +56,46 @@ def test_a_failed_job_stays_queued(raftstorage_zodb):
         outbox.process_jobs(raftstorage_zodb, lambda jobs: 1 / 0)
     assert [outbox.process_jobs(raftstorage_zodb, print) for _ in range(2)] == [1, 0]
 """
+#: Gives FastAPI's client the one method of WebTest that the tests use, and tests the page's warning.
+FASTAPI_TESTS = """
+import json
+
+from fastapi import Depends, FastAPI
+from fastapi.testclient import TestClient
 
 
-@pytest.mark.parametrize(("framework", "module"), [("Pyramid", "pyramid_zodbconn"), ("Flask", "flask")])
+class Client(TestClient):
+    def put_json(self, path, body, status):
+        response = self.put(path, content=json.dumps(body), headers={"Content-Type": "application/json"})
+        assert response.status_code == status
+
+
+@pytest.mark.parametrize(("scope", "status"), [(None, 204), ("function", 500)])
+def test_a_dependency_commits_after_the_response(scope, status):
+    def fail_to_commit():
+        yield
+        raise ConflictError
+
+    app = FastAPI()
+    app.put("/", status_code=204, dependencies=[Depends(fail_to_commit, scope=scope)])(lambda: None)
+    Client(app, raise_server_exceptions=False).put_json("/", {}, status)
+"""
+
+
+@pytest.mark.parametrize(
+    ("framework", "module"), [("Pyramid", "pyramid_zodbconn"), ("Flask", "flask"), ("FastAPI", "fastapi")]
+)
 def test_the_application_passes_its_tests(tmp_path: Path, framework: str, module: str) -> None:
     pytest.importorskip(module)
     shutil.copy(OUTBOX, tmp_path)
     (tmp_path / "shop.py").write_text(*read_blocks(PAGE, framework, "python"))
     (test,) = read_blocks(PAGE, "Test the service", "python")
-    (tmp_path / "test_shop.py").write_text(test + FAILURE_TESTS)
+    more_tests, count = (FASTAPI_TESTS, 8) if framework == "FastAPI" else ("", 6)
+    (tmp_path / "test_shop.py").write_text(test + FAILURE_TESTS + more_tests)
     environment = {name: value for name, value in os.environ.items() if not name.startswith("PYTEST_")}
     command = [sys.executable, "-m", "pytest", "-q", "-p", "no:hypothesispytest"]
     done = subprocess.run(command, capture_output=True, text=True, cwd=tmp_path, env=environment)
-    assert "6 passed" in done.stdout and done.returncode == 0, done.stdout
+    assert f"{count} passed" in done.stdout and done.returncode == 0, done.stdout
 
 
 def test_the_page_quotes_the_example() -> None:
