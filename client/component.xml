@@ -33,7 +33,7 @@
     <key name="uri" datatype="string" required="no">
       <description>
         The database in any form that RAFTSTORAGE_URI accepts, instead of server or directory. The URI's parameters
-        override the section's keys.
+        override the section's keys. A backup:LOCATION opens read-only, and uses only the keys blob-dir and storage.
       </description>
     </key>
 

@@ -40,6 +40,10 @@ def test_servers_can_be_repeated_and_listed() -> None:
     assert made.options == {}
 
 
+def test_a_host_may_be_named_backup() -> None:
+    assert section("<raftstorage>\n uri backup:7441/shop\n</raftstorage>").addresses == ("backup:7441/shop",)
+
+
 ALL = """
 <raftstorage main>
   server one:7441
