@@ -88,6 +88,7 @@ QUICK = {
 #: The commands that are not in the table, by reason. A group's name stands for all its commands.
 EXEMPT = {
     "only read": "status, top, verify, browse, log, show, backup list, backup verify, blobs verify, database list",
+    "write only a cache, which tests/unit/ops/mirror checks": "mirror",
     "change only which cluster may continue a backup": "backup adopt",
     "change settings, not data": "database create, database quota, database rename, keep-garbage, clients",
     "delete nothing, but let later packs and prunes continue": "confirm-time",
