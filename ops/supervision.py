@@ -10,6 +10,7 @@ from raftstorage.proto.settings.upkeep import (
     ERROR_REPORT,
     MAX_REPORT_CHARS,
     MAX_TIME_RATE,
+    NOTICE_REPORT,
     PASS_REPORT,
     PROGRESS_REPORT,
     REPORT_VARIABLE,
@@ -74,6 +75,10 @@ class _Reporter:
         """Report a failure after which the command continues."""
         self._send(ERROR_REPORT, error)
 
+    def report_notice(self, notice: str) -> None:
+        """Report optional work that the command has left out."""
+        self._send(NOTICE_REPORT, notice)
+
     def _send(self, kind: str, text: str) -> None:
         if self._descriptor:
             text = sanitize_text(text.replace("\n", "; "), MAX_REPORT_CHARS)
@@ -96,3 +101,4 @@ report_progress = _reporter.report_progress
 report_transfer = _reporter.report_transfer
 report_pass = _reporter.report_pass
 report_error = _reporter.report_error
+report_notice = _reporter.report_notice

@@ -22,15 +22,16 @@ def open_store(location: str, key_file: str | os.PathLike[str] | None = None) ->
     if not location:
         raise BackupError("no backup location given: specify a directory or a bucket URL")
     key_file = key_file or os.environ.get(BACKUP_KEY_VARIABLE)
-    return _open_with_key(location, read_key_file(key_file) if key_file else None)
+    return open_with_key(location, read_key_file(key_file) if key_file else None)
 
 
 def open_subdirectory(store: Store, path: str) -> Store:
     """Open a directory of `store` with the same key, even if the key file has changed since."""
-    return _open_with_key(f"{store.name}/{path}", get_key(store), outer=store)
+    return open_with_key(f"{store.name}/{path}", get_key(store), outer=store)
 
 
-def _open_with_key(location: str, key: BackupKey | None, outer: Store | None = None) -> Store:
+def open_with_key(location: str, key: BackupKey | None, outer: Store | None = None) -> Store:
+    """Like `open_store`, with a key that is already loaded. For `outer`, see `DirectoryStore`."""
     parsed = parse_location(location)
     store: Store
     if isinstance(parsed, Path):

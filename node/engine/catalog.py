@@ -160,8 +160,7 @@ class Catalog:
         changes += [("meta", _row_key(number), None) for number in self.rows if number not in rows]
         for number, row in rows.items():
             if row != self.rows.get(number):
-                value = _ROW.pack(row.slot or 0, row.id) + row.name.encode()
-                changes.append(("meta", _row_key(number), None if row == _DEFAULT_ROW else seal(value)))
+                changes.append(("meta", _row_key(number), None if row == _DEFAULT_ROW else _seal_row(row)))
         for number in self.rows | rows:
             if (quota := rows.get(number, _DEFAULT_ROW).quota) != self.rows.get(number, _DEFAULT_ROW).quota:
                 changes.append(
@@ -191,6 +190,14 @@ class Catalog:
                 recorded[number] = replace(row, renames=renames, named_at=time)
                 changes.append(("meta", _NAMING_KEY + number.to_bytes(8), seal(_NAMING.pack(renames, time))))
         return recorded
+
+    def replace_ids(self, create_id: Callable[[], bytes]) -> list[Change]:
+        """Return the changes that give each named database a new id. Open the store again after writing them."""
+        return [
+            ("meta", _row_key(number), _seal_row(replace(row, id=create_id())))
+            for number, row in self.rows.items()
+            if number
+        ]
 
     def replace_upkeep(self, state: bytes) -> list[Change]:
         """Replace the state of the upkeep jobs, and return the changes to the store."""
@@ -290,6 +297,10 @@ def _require_valid_name(name: str) -> None:
 
 def _row_key(number: int) -> bytes:
     return _ROW_KEY + number.to_bytes(8)
+
+
+def _seal_row(row: DatabaseRow) -> bytes:
+    return seal(_ROW.pack(row.slot or 0, row.id) + row.name.encode())
 
 
 def read_names(read_meta: Callable[[bytes], Mapping[bytes, bytes] | None]) -> dict[str, int]:

@@ -12,7 +12,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
-from raftstorage.proto.settings.upkeep import MAX_REPORT_CHARS, PARENT_VARIABLE, REPORT_VARIABLE
+from raftstorage.proto.settings.upkeep import MAX_REPORT_CHARS, NOTICE_REPORT, PARENT_VARIABLE, REPORT_VARIABLE
 from raftstorage.proto.util.text import format_duration, format_size, sanitize_text
 
 log = logging.getLogger(__name__)
@@ -115,7 +115,7 @@ class JobProcess:
     def _handle_report(self, line: str) -> None:
         kind, _, text = line.partition(" ")
         self._reported_at = time.monotonic()
-        if text:
+        if text and kind != NOTICE_REPORT:
             self._reported_error, self._last_warning = text, ""
         if not self.is_cancelled:
             self._on_report(kind, text)

@@ -207,6 +207,7 @@ class Schedule:
             job.state = self._find_obstacle(job, seen, wanted) or RUNNING
             if job.state == RUNNING:
                 wanted.add(name)
+                job.notice = job.notice if name in seen.running else ""
             if job.state == RUNNING or name in seen.separate:
                 job.next_run = 0
         return self._keep_one_writer(wanted, seen) if seen.is_single_writer else wanted
@@ -233,6 +234,10 @@ class Schedule:
         job = self._jobs[name]
         job.last_failure, job.last_error = now, error
         job.failures += 1
+
+    def record_notice(self, name: str, notice: str) -> None:
+        """Record what a running job has left out. The notice stays until the job's next run begins."""
+        self._jobs[name].notice = notice
 
     def record_exit(self, name: str, now: float, error: str) -> None:
         """Record that a job has ended or could not start. `error` is empty if it succeeded."""

@@ -3,20 +3,22 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
 from datetime import UTC, datetime
 
 from raftstorage.client.backup.archive import Archive
 from raftstorage.client.backup.locations import open_store
 from raftstorage.client.backup.segment import TransactionHeader
+from raftstorage.client.backup.set_index import get_set_id
+from raftstorage.client.backup.stores import BackupError
 from raftstorage.ops.admin.databases import Outcome
 from raftstorage.ops.backups import verify
-from raftstorage.ops.backups.backup_set import get_set_id
+from raftstorage.ops.backups.images import IMAGES, find_image_damage
 from raftstorage.ops.backups.job import record_test_restore
 from raftstorage.ops.backups.prune import Preview
 from raftstorage.ops.backups.reads import track_reads
-from raftstorage.ops.backups.restore import run_test_restore
+from raftstorage.ops.backups.restore import RestoreResult, run_test_restore
 from raftstorage.ops.backups.writer import Progress
 from raftstorage.ops.output.errors import CommandError
 from raftstorage.ops.output.progress import track_count
@@ -118,19 +120,34 @@ def verify_archive(archive: Archive) -> Outcome:
         problems, unreadable = verify.verify(archive), []
     except verify.VerificationIncomplete as error:  # a script that reads only `problems` must not see a success
         problems, unreadable = [*error.problems, str(error)], error.unreadable
+    try:
+        if damage := "" if get_set_id(archive.store) else find_image_damage(archive.store):
+            problems.append(
+                f"the image is damaged, so a restore starts from the segments: {damage}. Delete the folder "
+                f"{archive.store.name}/{IMAGES}, or replace the image with `raftstorage backup try --image`"
+            )
+    except BackupError as error:
+        problems.append(f"cannot verify the image in {archive.store.name}, which may be intact")
+        unreadable.append(str(error))
     text = "\n".join([*problems, *(f"not verified: {each}" for each in unreadable)]) or "the backup is intact"
     return Outcome({"problems": problems, "unreadable": unreadable}, text, int(bool(problems)))
 
 
 @contextmanager
-def try_restore(location: str, from_: str, wait_timeout: float) -> Iterator[Outcome]:
-    """Run a test restore and yield its outcome. Afterwards, report it to the database `from_`, if one is given."""
+def try_restore(
+    location: str, from_: str, wait_timeout: float, done: Mapping[str, RestoreResult]
+) -> Iterator[Outcome]:
+    """Run a test restore and yield its outcome. Afterwards, report it to the database `from_`, if one is given.
+
+    `done` has the restores that have already run, by the name of their store. Only their checks remain.
+    """
     store = open_store(location)
     begun = time.monotonic()
     try:
         archive = open_archive(location, 1)
-        with track_restore(archive, archive.manifest.last) as on_progress:
-            found = run_test_restore(archive, on_progress)
+        if (found := done.get(store.name)) is None:
+            with track_restore(archive, archive.manifest.last) as on_progress:
+                found = run_test_restore(archive, on_progress)
         restored = describe_restored(archive, archive.latest_state(found.last))
         if count := verify.check_references(archive, from_, wait_timeout):
             missing = format_count(count, "missing object")

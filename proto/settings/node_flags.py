@@ -311,6 +311,11 @@ class NodeFlags(NodeConfig):
         Group.UPKEEP, "DAYS", "",
         "Interval between test restores of --backup. The default is 7d, and 0 means never.",
     )
+    backup_image: bool = _option(
+        Group.UPKEEP, "", False,
+        "Let each test restore save its result in --backup as a base image, which makes a restore much faster. "
+        "The image takes one to two times the space of the backup.",
+    )
     pack_days: str = _option(
         Group.UPKEEP, "DAYS", "", "Pack all databases daily, and keep the history of this many days."
     )

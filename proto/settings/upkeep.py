@@ -28,6 +28,8 @@ PARENT_VARIABLE = "RAFTSTORAGE_PARENT_PID"
 REPORT_VARIABLE = "RAFTSTORAGE_JOB_REPORT_FD"
 #: Holds the latest time, in Unix seconds, that the node trusted when it started the job.
 TRUSTED_TIME_VARIABLE = "RAFTSTORAGE_JOB_TRUSTED_TIME"
+#: Holds the bytes that a job must leave free on the node's disk, a space, and the node's directory.
+RESERVE_VARIABLE = "RAFTSTORAGE_JOB_DISK_RESERVE"
 #: Unless a majority confirms the time, the trusted time advances by at most this many seconds per second.
 MAX_TIME_RATE = 2.0
 #: The job is not hung.
@@ -36,6 +38,8 @@ PROGRESS_REPORT = "progress"
 PASS_REPORT = "pass"  # noqa: S105 - not a password
 #: Something failed, as the text describes, and the job continues.
 ERROR_REPORT = "error"
+#: The job has left out optional work, as the text describes. That is no failure, so the job is not repeated.
+NOTICE_REPORT = "notice"
 #: Maximum length of the text of a report.
 MAX_REPORT_CHARS = 500
 

@@ -7,6 +7,7 @@ stores its source's position instead, before it receives the changes up to that 
 from __future__ import annotations
 
 import hashlib
+from collections.abc import Callable
 
 from raftstorage.node.engine.schema import EPOCHS_FORMAT, EPOCHS_KEY, LEADER_ID_KEY, seal, unseal
 from raftstorage.node.engine.state import EngineState
@@ -85,6 +86,14 @@ class Epochs:
             self._pack_steps += 1
             self._store(changes)
         return self._pack_steps
+
+    def replace_ids(self, create_id: Callable[[int], bytes]) -> list[Change]:
+        """Return the changes that make this history unrelated to that of any other copy of the store's files."""
+        epochs = tuple(each._replace(id=create_id(EPOCH_ID_BYTES)) for each in self._known.epochs)
+        self._known, self._leader_id = self._known._replace(epochs=epochs), b""
+        changes: list[Change] = []
+        self._store(changes)
+        return changes
 
     # ---- secondary sites -----------------------------------------------------------------------------
 

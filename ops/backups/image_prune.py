@@ -1,0 +1,73 @@
+"""The last step of a prune, which keeps a base image from outliving the data that it holds."""
+
+from __future__ import annotations
+
+import logging
+import time
+
+from raftstorage.client.backup.set_index import SetIndex
+from raftstorage.client.backup.stores import DAMAGE_ERRORS, BackupError, Store
+from raftstorage.ops.backups.images import (
+    DESCRIPTION,
+    IMAGES,
+    Image,
+    ImageUnusable,
+    delete_files,
+    list_unused_files,
+    read_image,
+    require_continued,
+)
+from raftstorage.ops.supervision import report_error
+from raftstorage.proto.settings.retention import Retention
+
+log = logging.getLogger(__name__)
+
+DAY_SECONDS = 86400
+#: An upload that has added no file for this long was killed.
+ABANDONED_UPLOAD_SECONDS = DAY_SECONDS
+
+
+def prune_image(store: Store, keep: Retention) -> None:
+    """Delete the image of the backup or set in `store` if it is obsolete, and the files of killed uploads.
+
+    A failure is only reported, because the prune of the segments has succeeded.
+    """
+    try:
+        if any(store.files(IMAGES)):
+            _delete_obsolete(store, keep)
+    except BackupError as error:
+        problem = f"cannot prune {store.name}/{IMAGES}, which may have pruned data: {error}. Delete that folder"
+        log.warning("%s", problem)
+        report_error(problem)
+
+
+def _delete_obsolete(store: Store, keep: Retention) -> None:
+    try:
+        image = read_image(store)
+    except DAMAGE_ERRORS:
+        store.remove(DESCRIPTION)
+        image = None
+    unused = list_unused_files(store, image)
+    if image and (reason := _explain_obsolescence(image, SetIndex(store), keep)):
+        store.remove(DESCRIPTION)
+        delete_files(store, set(list_unused_files(store, None)).difference(unused))
+        log.warning("deleted the image in %s, because %s", store.name, reason)
+    if all(abs(time.time() - file.time) >= ABANDONED_UPLOAD_SECONDS for file in unused):
+        delete_files(store, unused)
+
+
+def _explain_obsolescence(image: Image, backups: SetIndex, keep: Retention) -> str:
+    """Return why the image must be deleted, or ""."""
+    # The segments of an idle database continue its image for ever, even when a prune has removed its history.
+    if abs(time.time() - image.time) >= keep.days * DAY_SECONDS:
+        return "it is older than the days that the backup keeps"
+    cut = backups.latest_cut()
+    if cut and any(each.id not in cut.names for each in image.databases):
+        return "it has a database that was dropped"
+    try:
+        for database in image.databases:
+            archive = backups.archive(database.id)
+            require_continued(database, archive, archive.manifest.last)
+    except ImageUnusable as error:
+        return str(error)
+    return ""

@@ -1,0 +1,69 @@
+"""Starts a restore into a directory from the backup's base image."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import NamedTuple
+
+from raftstorage.client.backup.set_index import get_set_id
+from raftstorage.client.backup.stores import BackupError, Store
+from raftstorage.ops.backups.backup_set import RestorePoint
+from raftstorage.ops.backups.images import Image, ImageUnusable, download_image, read_image, require_continued
+from raftstorage.ops.backups.private_node import PrivateNode
+from raftstorage.proto.databases import DEFAULT_DATABASE
+from raftstorage.proto.settings.images import IMAGE_DIRECTORY, ImageStep
+from raftstorage.proto.tids import Z64
+
+
+class ImagePlan(NamedTuple):
+    """An image that a restore can start from, and the source that continues each of its databases, in order."""
+
+    store: Store
+    image: Image
+    sources: Sequence[RestorePoint]
+
+    @property
+    def points(self) -> dict[str, bytes]:
+        """The tid up to which the image has each database's transactions, by the name to restore it under."""
+        pairs = zip(self.sources, self.image.databases, strict=True)
+        return {source.name: database.point for source, database in pairs if database.point != Z64}
+
+
+def plan_restore(sources: Sequence[RestorePoint]) -> ImagePlan | None:
+    """Return how to restore `sources` from the image, or None without an image. The default database is first.
+
+    Raises ImageUnusable if the image does not fit, and another BackupError if it cannot be read.
+    """
+    store = sources[0].archive.store
+    if get_set_id(store):
+        raise ImageUnusable("a named database is restored on its own")
+    image = read_image(store)
+    if image is None:
+        return None
+    by_id = {get_set_id(each.archive.store): each for each in sources[1:]} | {"": sources[0]}
+    if any(each.id not in by_id for each in image.databases):
+        raise ImageUnusable("it has a database that this restore does not want")
+    for database in image.databases:
+        require_continued(database, by_id[database.id].archive, by_id[database.id].point)
+    return ImagePlan(store, image, [by_id[each.id] for each in image.databases])
+
+
+@contextmanager
+def open_image(store: Store, image: Image, path: Path) -> Iterator[PrivateNode]:
+    """Create the data directory `path` from an image, and yield its node. Raises BackupError or OSError."""
+    download_image(store, image, path / IMAGE_DIRECTORY)
+    with PrivateNode(path, ImageStep.ADOPT) as node:
+        for database in image.databases:
+            with node.connect(database.id or DEFAULT_DATABASE) as target:
+                if target.read_point() != database.last:
+                    raise BackupError(f"its files do not end with the transaction {database.last.hex()}")
+        yield node
+
+
+def name_databases(node: PrivateNode, plan: ImagePlan) -> None:
+    """Give the image's named databases, whose names are their ids, the names that the restore wants."""
+    for database, source in zip(plan.image.databases[1:], plan.sources[1:], strict=True):
+        if source.name != database.id:
+            node.catalog.rename(database.id, source.name)
