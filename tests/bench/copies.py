@@ -78,7 +78,7 @@ class LoopMeter:
             return
         with suppress(psutil.NoSuchProcess):
             for child in psutil.Process(command_pid).children():
-                if "raftstorage.node.private" in (words := child.cmdline()) and Path(words[-1]).exists():
+                if any(each.laddr for each in child.net_connections("unix")):
                     self._pid = child.pid
                     self._first = self._last = self._read()
 

@@ -25,7 +25,7 @@ from pathlib import Path
 from typing import NoReturn
 
 from raftstorage.ops import child, local
-from raftstorage.ops.backups import private_node
+from raftstorage.ops.backups import node_process
 
 from tests.support import node_timers
 from tests.support.commands import COMMAND, FORKING_SUBPROCESS
@@ -141,7 +141,7 @@ def _run_program(words: Sequence[str]) -> None:
         exec(program, vars(module))  # noqa: S102
     elif program in (COMMAND, "raftstorage.ops.cli"):
         sys.argv = [COMMAND, *arguments]
-        child.subprocess = local.subprocess = private_node.subprocess = FORKING_SUBPROCESS
+        child.subprocess = local.subprocess = node_process.subprocess = FORKING_SUBPROCESS
         os.execve = _raise_exec
         try:
             importlib.import_module("raftstorage.ops.cli").app()

@@ -3,7 +3,7 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from raftstorage.ops.backups import private_node
+from raftstorage.ops.backups import node_process
 
 from tests.support.certificates import Authority
 from tests.support.commands import FORKING_SUBPROCESS
@@ -12,7 +12,7 @@ from tests.support.commands import FORKING_SUBPROCESS
 @pytest.fixture(autouse=True)
 def fork_private_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
     """Fork the node of a restore into a directory. `test_private_node.py` starts it as the product does."""
-    monkeypatch.setattr(private_node, "subprocess", FORKING_SUBPROCESS)
+    monkeypatch.setattr(node_process, "subprocess", FORKING_SUBPROCESS)
 
 
 @pytest.fixture(scope="session")

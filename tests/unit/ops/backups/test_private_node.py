@@ -11,6 +11,7 @@ import tempfile
 from contextlib import closing, contextmanager, suppress
 from pathlib import Path
 
+import psutil
 import pytest
 from raftstorage.client import Blob, ClientStorage
 from raftstorage.client import open as open_database
@@ -65,8 +66,11 @@ def find_nodes(directory):
     """Return the pids of the private nodes below `directory`."""
     found = []
     for path in Path("/proc").glob("[0-9]*/cmdline"):
-        with suppress(OSError):
-            if b"raftstorage.node.private\0" + bytes(directory) in path.read_bytes():
+        with suppress(OSError, psutil.Error):
+            if b"raftstorage.node.private" in path.read_bytes() and any(
+                Path(file.path).is_relative_to(directory)
+                for file in psutil.Process(int(path.parent.name)).open_files()
+            ):
                 found.append(int(path.parent.name))
     return found
 
@@ -241,6 +245,26 @@ def test_node_that_does_not_stop_cleanly_fails_the_restore(tmp_path):
     with pytest.raises(BackupError, match="signal 15"), PrivateNode(tmp_path / "node"):
         os.kill(*find_nodes(tmp_path), signal.SIGTERM)
 
+
+@pytest.mark.parametrize("is_refused", [False, True])
+def test_the_command_starts_one_node_before_its_imports_and_leaves_none(backup, tmp_path, is_refused):
+    (tmp_path / "sitecustomize.py").write_text(RECORD_STARTS)
+    words = "restore", backup, f"--dir={tmp_path}" + "/restored" * (not is_refused)
+    environment = os.environ | {"PYTHONPATH": str(tmp_path)}
+    done = subprocess.run(
+        [sys.executable, "-m", "raftstorage.ops.cli", *words], env=environment, capture_output=True
+    )
+    assert done.returncode == 2 * is_refused, done.stderr
+    assert done.stdout.count(b"start, late: False") == done.stdout.count(b"start,") == 1
+    assert b"still running" not in done.stderr
+
+
+RECORD_STARTS = """
+import sys, warnings
+
+warnings.simplefilter("always", ResourceWarning)
+sys.addaudithook(lambda event, _: event == "subprocess.Popen" and print("start, late:", "ZODB" in sys.modules))
+"""
 
 KILLED_COMMAND = """
 import os, sys
