@@ -29,6 +29,7 @@ from raftstorage.ops.backups.images import (
     ImagedDatabase,
     delete_images,
     delete_unpublished,
+    list_unused_files,
     publish_image,
     upload_image,
 )
@@ -165,11 +166,13 @@ class ImageBuilder:
         )
 
     def _make_room(self, size: int) -> None:
-        """Raise _NoRoom unless the store has room for the image, and for a prune that rewrites all segments."""
+        """Make room for the image, and for a prune that rewrites all segments. The old image may have to go."""
         needed = size + sum(part.size for each in self._sources for part in each.archive.manifest.parts)
-        if measure_store_room(self._store) < needed:
+        room = measure_store_room(self._store)
+        if room < needed:
+            old_bytes = sum(file.size for file in list_unused_files(self._store, None))
+            _require_room(needed, room + old_bytes, self._store.name)
             delete_images(self._store)
-        _require_room(needed, measure_store_room(self._store), self._store.name)
 
     def _check(self, image: Image) -> None:
         """Restore from the uploaded files, as far as a restore without later transactions would."""

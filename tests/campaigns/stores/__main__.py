@@ -6,6 +6,7 @@ minio, ceph, garage   The manual's policy, lifecycle rule and commands, on each 
 markers               A running job, `backup list` and `restore` behind MinIO's delete markers. A million markers
                       need two million inodes, and 4 GB in TMPDIR.
 uploads               A backup to a locked MinIO bucket, while a proxy rejects one blob.
+images                The model test of base images on MinIO, with the manual's policy.
 
 The servers are installed into CACHE. That needs micromamba, and for Ceph root on Debian after `apt-get update`.
 """
@@ -18,6 +19,7 @@ import tempfile
 from pathlib import Path
 
 from tests.campaigns.stores.costs import check_markers, check_uploads
+from tests.campaigns.stores.images import check_images
 from tests.campaigns.stores.procedures import check_store
 from tests.campaigns.stores.servers import Ceph, Garage, MinIO
 from tests.campaigns.tier.setting import Setting
@@ -28,6 +30,7 @@ CHECKS = {
     "garage": (Garage, check_store),
     "markers": (MinIO, check_markers),
     "uploads": (MinIO, check_uploads),
+    "images": (MinIO, check_images),
 }
 
 
@@ -37,6 +40,7 @@ def main():
     parser.add_argument("checks", nargs="*", default=list(CHECKS))
     parser.add_argument("--markers", type=int, default=1_000_000)
     parser.add_argument("--failing-seconds", type=int, default=600)
+    parser.add_argument("--seed", type=int, default=1)
     arguments = parser.parse_args()
     if unknown := set(arguments.checks) - CHECKS.keys():
         parser.error(f"unknown check {min(unknown)}: choose from {', '.join(CHECKS)}")

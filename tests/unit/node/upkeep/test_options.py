@@ -33,6 +33,8 @@ def test_spellings_of_one_value_do_not_count_as_a_difference(tmp_path):
         ({"pack_days": "6m"}, "--pack-days"),
         ({"pack_days": "7", "pack_collect": ["a/b"]}, "--pack-collect"),
         ({"backup_keep": "7d"}, "add --backup"),
+        ({"backup_image": True}, "add --backup"),
+        ({"backup": "s3://b/p", "backup_image": True, "backup_try_every": "0"}, "add --image"),
         ({"offload_after": "1d"}, "add --blob-store"),
         ({"backup": "s3://b/p", "backup_keep": "7"}, "retention policy"),
         ({"backup": "s3://b/p", "backup_key_file": "missing.key"}, "No such file"),

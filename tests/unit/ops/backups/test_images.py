@@ -181,7 +181,7 @@ def test_without_room_the_test_restore_passes_and_says_that_there_is_no_image(si
         monkeypatch.setattr(private_node, "CATALOG_ATTEMPT_SECONDS", 0.2)
     monkeypatch.setattr(image_build, "report_notice", notice := Mock())
     result = run_json("backup", "try", site.location, "--image")
-    assert "more free space" in result["image"]["reason"] and notice.called
+    assert site.has_image and "more free space" in result["image"]["reason"] and notice.called
     assert [each["objects"] for each in result["databases"].values()] == [4, 3]
 
 
