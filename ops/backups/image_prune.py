@@ -8,10 +8,10 @@ import time
 from raftstorage.client.backup.set_index import SetIndex
 from raftstorage.client.backup.stores import DAMAGE_ERRORS, BackupError, Store
 from raftstorage.ops.backups.images import (
-    DESCRIPTION,
     IMAGES,
     Image,
     ImageUnusable,
+    delete_description,
     delete_files,
     list_unused_files,
     read_image,
@@ -45,11 +45,11 @@ def _delete_obsolete(store: Store, keep: Retention) -> None:
     try:
         image = read_image(store)
     except DAMAGE_ERRORS:
-        store.remove(DESCRIPTION)
+        delete_description(store)
         image = None
     unused = list_unused_files(store, image)
     if image and (reason := _explain_obsolescence(image, SetIndex(store), keep)):
-        store.remove(DESCRIPTION)
+        delete_description(store)
         delete_files(store, set(list_unused_files(store, None)).difference(unused))
         log.warning("deleted the image in %s, because %s", store.name, reason)
     if all(abs(time.time() - file.time) >= ABANDONED_UPLOAD_SECONDS for file in unused):

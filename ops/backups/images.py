@@ -213,8 +213,7 @@ def upload_image(
 
 def publish_image(store: Store, image: Image) -> None:
     """Replace the backup's image with an upload. Raises BackupError."""
-    if store.stat(DESCRIPTION):
-        store.remove(DESCRIPTION)
+    delete_description(store)
     if not try_create(store, DESCRIPTION, _encode_image(image)):
         raise BackupError(f"another test restore has saved an image in {store.name} at the same time")
     delete_files(store, list_unused_files(store, image))
@@ -226,7 +225,15 @@ def list_unused_files(store: Store, image: Image | None) -> list[File]:
     return [file for file in store.files(IMAGES) if _STORED_NAME.fullmatch(file.name) and file.name not in used]
 
 
+def delete_description(store: Store) -> bool:
+    """Make the image's files unused, and return whether there was an image."""
+    description = store.stat(DESCRIPTION)
+    delete_files(store, [description] if description else [])
+    return description is not None
+
+
 def delete_files(store: Store, files: Iterable[File]) -> None:
+    """Delete files of images. Unlike the backup's own files, they need no verified replacement."""
     with RequestWindow() as window:
         for _ in window.map(lambda file: store.remove(file.name), files):
             pass
@@ -242,9 +249,7 @@ def delete_unpublished(store: Store) -> None:
 
 def delete_images(store: Store) -> bool:
     """Delete the image and every unfinished upload, and return whether there was any."""
-    is_described = store.stat(DESCRIPTION) is not None
-    if is_described:
-        store.remove(DESCRIPTION)
+    is_described = delete_description(store)
     files = list_unused_files(store, None)
     delete_files(store, files)
     return is_described or bool(files)

@@ -51,7 +51,7 @@ def test_a_terminal_shows_a_bar_with_a_total(monkeypatch: pytest.MonkeyPatch) ->
 def test_a_pipe_receives_only_the_result() -> None:
     for command in (*LONG_COMMANDS, "pack embedded:data --days 0", "keep-garbage embedded:data"):
         done = CliRunner().invoke(app, [*command.split(), "--json"])
-        notice = r"the restore needs about [^\n]* free\n" if command.startswith("restore") else ""
+        notice = r"restoring from .*\nthe restore needs about .* free\n" if command.startswith("restore") else ""
         assert done.exit_code == 0 and re.fullmatch(notice, done.stderr), (command, done.stderr)
         assert json.loads(done.stdout)
 
