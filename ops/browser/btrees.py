@@ -43,7 +43,7 @@ _INDEX_CLASS_KINDS = {
 MAX_COUNTED_LEAVES = 300
 _SAMPLED_CHILDREN = 5
 #: Limits on the nodes loaded for one page, and on the tree depth. A corrupt tree may contain a cycle.
-_MAX_LOADS, _MAX_LEVELS = 2000, 30
+MAX_LOADS, _MAX_LEVELS = 2000, 30
 
 #: The position of an item: the child index at each level, followed by the item's index in the leaf. An empty
 #: position means the start of the tree, or its end when iterating backwards.
@@ -169,9 +169,10 @@ class Tree:
         state: Any,
         load: Callable[[Reference], Any],
         prefetch: Callable[[Iterable[Reference]], object],
+        max_loads: int = MAX_LOADS,
     ) -> None:
         self._load_state, self._prefetch = load, prefetch
-        self._loads_left = _MAX_LOADS
+        self._max_loads = self._loads_left = max_loads
         self._root = self._parse_node(class_name, state)
         self.is_set = self._has_only_keys(class_name, state)
         self._stride = 1 if self.is_set else 2
@@ -194,7 +195,7 @@ class Tree:
         if level > _MAX_LEVELS:
             raise ValueError("corrupt BTree: depth limit exceeded (possible cycle)")
         if self._loads_left < 0:
-            raise ValueError(f"cannot search more than {_MAX_LOADS:,} nodes of a large or corrupt BTree")
+            raise ValueError(f"cannot search more than {self._max_loads:,} nodes of a large or corrupt BTree")
         return self._parse_node(reference.class_name, self._load_state(reference))
 
     # ---- items -------------------------------------------------------------------------------------------

@@ -7,7 +7,9 @@ transaction has deleted and inserted again may be listed as removed from one nod
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Container, Iterable, Iterator, Sequence
+from contextlib import suppress
 from typing import Any, NamedTuple
 
 from raftstorage.client.objects.records.index_state import INDEX_MODULE
@@ -20,6 +22,7 @@ from raftstorage.proto.tids import previous_tid
 
 TOO_LARGE = "The changes are too large to compare."
 UNREADABLE = "The changes are unknown, because a revision is unreadable"
+UNLISTED_NODES = "More of a BTree was removed than can be compared, so these changes may be incomplete or wrong."
 #: A longer value is cut. Of a longer string, only the parts that differ are shown.
 MAX_VALUE_CHARS = 200
 #: Only this many records of a transaction are compared, because each costs two loads.
@@ -28,11 +31,19 @@ MAX_COMPARED_RECORDS = 5000
 PREFETCHED_OBJECTS = 200
 
 
-class _Comparison(NamedTuple):
-    """The fields for the first record of a group, and the other nodes that were unlinked from the group."""
+class Group(NamedTuple):
+    """Written records that are compared together: connected nodes of a BTree, or one other object.
 
-    fields: dict[str, Any]
-    unlinked: Iterable[str] = ()
+    Attributes:
+        oids: The records, as hexadecimal oids. The first has no parent among them.
+        unlinked: Other written nodes, which were below these and have left the tree.
+        is_certain: False if the transaction has unlinked more nodes than can be listed. This group may be among
+            those nodes, or may lack them.
+    """
+
+    oids: Sequence[str]
+    unlinked: Sequence[str] = ()
+    is_certain: bool = True
 
 
 def list_nodes(view: RecordReader, references: Sequence[Reference]) -> list[Revision] | None:
@@ -48,20 +59,54 @@ def list_nodes(view: RecordReader, references: Sequence[Reference]) -> list[Revi
     return nodes
 
 
-def list_written_nodes(
-    before: RecordReader, after: RecordReader, oids: Sequence[bytes], detached: Container[bytes] = ()
+def list_group_revisions(
+    before: RecordReader, after: RecordReader, group: Sequence[str]
 ) -> tuple[list[Revision], list[Revision], bool]:
-    """Return the old and new revisions of some nodes of a BTree, and whether the old are complete.
+    """Return the old and new revisions of a group's records, and whether the old are complete.
 
-    The old include the nodes that were unlinked, unless there are too many. The new exclude the `detached` nodes.
+    The old include the nodes that were unlinked, unless there are too many. The new exclude them.
     """
-    olds = [found for oid in oids if (found := before.find(oid))]
-    news = [found for oid in oids if oid not in detached and (found := after.find(oid))]
-    written = {oid.hex() for oid in oids}
+    detached = _list_detached(after, group)
+    olds = [found for oid in group if (found := before.find(oid))]
+    news = [found for oid in group if oid not in detached and (found := after.find(oid))]
+    written = set(group)
     kept = {child.oid for node in news for child in children_of(node.record.state)} | written
     unlinked = [child for node in olds for child in children_of(node.record.state) if child.oid not in kept]
     removed = list_nodes(before, unlinked)
     return olds + [each for each in removed or () if each.oid.hex() not in written], news, removed is not None
+
+
+def group_records(before: RecordReader, after: RecordReader, oids: Sequence[str]) -> list[Group]:
+    """Divide all the records that a transaction has written into groups, in the transaction's order."""
+    written = set(oids)
+    links = {}
+    for oid in _prefetch(oids, before, after):
+        if is_tree_node(oid, before, after):
+            links[oid] = _list_links(_summarize(oid, before, after), written, before)
+    connected = {nodes[0]: nodes for nodes in _group_nodes(links)}
+    owners: dict[str, str] = {}  # a transaction can change a node, and then unlink a whole subtree above it
+    is_certain = True
+    for top, nodes in connected.items():
+        with suppress(NotFound):  # the group's comparison reports the missing node
+            olds, _, is_complete = list_group_revisions(before, after, nodes)
+            owners |= dict.fromkeys({each.oid.hex() for each in olds}.difference(nodes), top)
+            is_certain &= is_complete
+    unlinked: defaultdict[str, list[str]] = defaultdict(list)
+    for top in [each for each in connected if each in owners]:
+        unlinked[owners[top]] += connected.pop(top)
+    return [
+        Group(connected[oid], unlinked[oid], is_certain) if oid in connected else Group([oid])
+        for oid in oids
+        if oid in connected or oid not in links
+    ]
+
+
+def _summarize(oid: str, *views: RecordReader) -> list[RecordSummary]:
+    return [found.record for view in views if (found := view.find(oid))]
+
+
+def is_tree_node(oid: str, *views: RecordReader) -> bool:
+    return any(is_tree(each.class_name, each.state) for each in _summarize(oid, *views))
 
 
 def add_changes(storage: Any, transaction: dict[str, Any]) -> None:
@@ -77,27 +122,20 @@ def add_changes(storage: Any, transaction: dict[str, Any]) -> None:
     source, tid = Source(storage), bytes.fromhex(transaction["tid"])
     before, after = RecordReader(source, previous_tid(tid)), RecordReader(source, tid)
     records = {each["oid"]: each for each in transaction["records"] if _is_comparable(each)}
-    is_complete = len(records) <= MAX_COMPARED_RECORDS
-    if not is_complete:
+    if len(records) <= MAX_COMPARED_RECORDS:
+        groups: Iterable[Group] = group_records(before, after, list(records))
+    else:
         transaction["note"] = (
             f"only the first {MAX_COMPARED_RECORDS:,} objects were compared, and no BTrees. "
             "`raftstorage browse` shows the changes of any object"
         )
-    links: dict[str, set[str]] = {}  # see `_list_links`
-    for oid in _prefetch(list(records)[:MAX_COMPARED_RECORDS], before, after):
-        summaries = [found.record for view in (before, after) if (found := view.find(oid))]
-        if not any(is_tree(each.class_name, each.state) for each in summaries):
-            records[oid] |= _compare(before, after, [oid]).fields
-        elif is_complete:
-            links[oid] = _list_links(summaries, records, before)
-    groups = list(_group_nodes(links))
-    comparisons = {group[0]: _compare(before, after, group) for group in groups}
-    # A transaction can change a node, and then unlink a whole subtree above it.
-    owners = {oid: top for top, each in comparisons.items() for oid in each.unlinked}
-    for top, *others in groups:
-        records[top] |= {"part_of": owners[top]} if top in owners else comparisons[top].fields
-        for oid in others:
-            records[oid]["part_of"] = owners.get(top, top)
+        first = _prefetch(list(records)[:MAX_COMPARED_RECORDS], before, after)
+        groups = (Group([oid]) for oid in first if not is_tree_node(oid, before, after))
+    for group in groups:
+        top, *others = group.oids
+        records[top] |= _compare(before, after, group)
+        for oid in (*others, *group.unlinked):
+            records[oid]["part_of"] = top
 
 
 def _list_links(revisions: Sequence[RecordSummary], written: Container[str], before: RecordReader) -> set[str]:
@@ -140,7 +178,7 @@ def _group_nodes(links: dict[str, set[str]]) -> Iterator[list[str]]:
         yield group
 
 
-def _list_detached(after: RecordReader, group: Sequence[str]) -> set[bytes]:
+def _list_detached(after: RecordReader, group: Sequence[str]) -> set[str]:
     """Return the nodes of a group that are no longer below its first node."""
     detached, attached = set(group[1:]), [group[0]]
     while attached and detached:
@@ -148,26 +186,28 @@ def _list_detached(after: RecordReader, group: Sequence[str]) -> set[bytes]:
         children = {each.oid for each in children_of(node.record.state)} & detached if node else set()
         detached -= children
         attached += children
-    return set(map(bytes.fromhex, detached))
+    return detached
 
 
-def _compare(before: RecordReader, after: RecordReader, group: Sequence[str]) -> _Comparison:
-    oids = [bytes.fromhex(each) for each in group]
+def _compare(before: RecordReader, after: RecordReader, group: Group) -> dict[str, Any]:
+    """Return the fields for the group's first record."""
     try:
-        olds, news, is_complete = list_written_nodes(before, after, oids, _list_detached(after, group))
+        olds, news, _ = list_group_revisions(before, after, group.oids)
         if problem := next((each.record.problem for each in (*olds, *news) if each.record.problem), ""):
-            return _Comparison({"note": f"{UNREADABLE}: {problem}"})
+            return {"note": f"{UNREADABLE}: {problem}"}
         changes = diff_records([each.record for each in olds], [each.record for each in news])
     except NotFound as error:
-        return _Comparison({"note": str(error)})
+        return {"note": str(error)}
     except ComparisonTooLarge:
-        return _Comparison({"note": TOO_LARGE})
+        return {"note": TOO_LARGE}
     fields: dict[str, Any] = {"changes": [_describe_change(each) for each in changes]}
     if not olds:
         fields["new"] = True
-    if not is_complete or len(changes) == MAX_CHANGES:
+    if not group.is_certain:
+        fields["note"] = UNLISTED_NODES
+    elif len(changes) == MAX_CHANGES:
         fields["note"] = "There are more changes than can be listed."
-    return _Comparison(fields, {each.oid.hex() for each in olds}.difference(group))
+    return fields
 
 
 def _describe_change(change: Change) -> dict[str, str | None]:

@@ -8,11 +8,12 @@ from contextlib import AbstractContextManager, ExitStack
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from flask import Flask, render_template, request
+from markupsafe import Markup
 from raftstorage.client.zodb import POSException
 from raftstorage.ops.browser.app import create_app
 from raftstorage.ops.browser.source import Source
 from raftstorage.ops.output.errors import CommandError
-from werkzeug.exceptions import BadGateway
+from werkzeug.exceptions import BadGateway, Conflict
 
 if TYPE_CHECKING:
     from wsgiref.types import StartResponse, WSGIEnvironment
@@ -32,7 +33,8 @@ class _OpenDatabase(NamedTuple):
 class DatabaseSwitch:
     """A WSGI application with the pages of the database `first` at the top, and of each one below /database/NAME.
 
-    A name can come to mean another database, so each request looks up the id that has the name.
+    A name can come to mean another database, so each request looks up the id that has the name. A page's links
+    have the form /database/NAME@ID, and are refused once the name has another id.
 
     Args:
         first: The name of the database that the command was given.
@@ -62,16 +64,38 @@ class DatabaseSwitch:
         base, path = environ["SCRIPT_NAME"], environ["PATH_INFO"]
         environ = environ | {_BASE_KEY: base}
         self._ids = self._list_ids() or self._ids
-        name, _, rest = path.removeprefix(_PREFIX).partition("/")
-        if path.startswith(_PREFIX) and name in self._ids:
-            environ |= {"SCRIPT_NAME": f"{base}{_PREFIX}{name}", "PATH_INFO": f"/{rest}"}
+        segment, _, rest = path.removeprefix(_PREFIX).partition("/")
+        name, _, linked_id = segment.partition("@")
+        if path.startswith(_PREFIX) and (linked_id or name in self._ids):
+            environ |= {"PATH_INFO": f"/{rest}"}
+            if linked_id and linked_id != self._ids.get(name):
+                return self._refuse_link(base, name, linked_id)(environ, start_response)
         else:
             name = self._first
+        environ |= {"SCRIPT_NAME": self._locate(base, name)}
         try:
             app = self._get_app(name)
         except (POSException.POSError, OSError, CommandError) as error:
             return BadGateway(f"cannot open the database {name}: {error}")(environ, start_response)
         return app(environ, start_response)
+
+    def _locate(self, base: str, name: str) -> str:
+        """Return the path of a database's pages. The default database needs no id, because it never changes."""
+        return f"{base}{_PREFIX}{name}@{self._ids[name]}" if name in self._ids else base
+
+    def _refuse_link(self, base: str, name: str, linked_id: str) -> Conflict:
+        problem = "now means another database" if name in self._ids else "no longer means a database"
+        text = Markup("Cannot show this page: the name {} {}. ").format(name, problem)
+        new_name = next((each for each, its_id in self._ids.items() if its_id == linked_id), None)
+        if new_name is None:
+            text += "The database that the link came from was dropped."
+        else:
+            text += Markup('The link came from the database that is now <a href="{}/">{}</a>.').format(
+                self._locate(base, new_name), new_name
+            )
+        if name in self._ids:
+            text += Markup(' Or open <a href="{}/">the new {}</a>.').format(self._locate(base, name), name)
+        return Conflict(text)
 
     def _get_app(self, name: str) -> Flask:
         with self._lock:
@@ -92,4 +116,4 @@ class DatabaseSwitch:
 
     def _list_databases(self) -> str:
         base = request.environ[_BASE_KEY]
-        return render_template("databases.html", urls={name: f"{base}{_PREFIX}{name}/" for name in self._ids})
+        return render_template("databases.html", urls={name: f"{self._locate(base, name)}/" for name in self._ids})

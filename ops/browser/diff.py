@@ -12,6 +12,8 @@ from raftstorage.ops.browser.values import (
     NOTHING,
     Comparator,
     Element,
+    Path,
+    format_path,
     get_elements,
     hashable_key,
     is_set,
@@ -30,13 +32,17 @@ _CONTEXT_CHARS, _MAX_SPAN_CHARS = 30, 2000
 class Change(NamedTuple):
     """One changed value.
 
-    `step` is the path from the object to the value, in Python syntax. `old` is NOTHING if the value was added, and
-    `new` is NOTHING if it was removed.
+    `path` leads from the object to the value. `old` is NOTHING if the value was added, and `new` is NOTHING if it
+    was removed.
     """
 
-    step: str
+    path: Path
     old: Any
     new: Any
+
+    @property
+    def step(self) -> str:
+        return format_path(self.path)
 
 
 def diff_records(old: Sequence[RecordSummary], new: Sequence[RecordSummary]) -> list[Change]:
@@ -47,25 +53,25 @@ def diff_records(old: Sequence[RecordSummary], new: Sequence[RecordSummary]) -> 
     """
     before, now = _merge_contents(old), _merge_contents(new)
     if not _list_leaves(old):
-        return _list_all(now, lambda step, value: Change(step, NOTHING, value))
+        return _list_all(now, lambda path, value: Change(path, NOTHING, value))
     if not _list_leaves(new):
-        return _list_all(before, lambda step, value: Change(step, value, NOTHING))
+        return _list_all(before, lambda path, value: Change(path, value, NOTHING))
     comparator = Comparator()
     in_old, in_new = (get_elements(each.attributes, is_state=True) or () for each in (before, now))
-    in_items = _diff_values(before.items, now.items, "", comparator)
-    return list(islice(chain(in_items, _diff_by_key(in_old, in_new, "", comparator)), MAX_CHANGES))
+    in_items = _diff_values(before.items, now.items, (), comparator)
+    return list(islice(chain(in_items, _diff_by_key(in_old, in_new, (), comparator)), MAX_CHANGES))
 
 
 def diff_value(old: Any, new: Any) -> list[Change]:
     """Like `diff_records`, for two values, which may be NOTHING."""
-    return list(islice(_diff_values(old, new, "", Comparator()), MAX_CHANGES))
+    return list(islice(_diff_values(old, new, (), Comparator()), MAX_CHANGES))
 
 
-def _list_all(contents: Contents, create_change: Callable[[str, Any], Change]) -> list[Change]:
+def _list_all(contents: Contents, create_change: Callable[[Path, Any], Change]) -> list[Change]:
     elements = contents.elements()
     if elements is None:
-        return [create_change("", contents.items)]
-    return [create_change(each.step, each.value) for each in elements[:MAX_CHANGES]]
+        return [create_change((), contents.items)]
+    return [create_change((each,), each.value) for each in elements[:MAX_CHANGES]]
 
 
 def _list_leaves(records: Sequence[RecordSummary]) -> list[RecordSummary]:
@@ -84,48 +90,50 @@ def _merge_contents(records: Sequence[RecordSummary]) -> Contents:
     return Contents(Instance(SET, items=[part.value for part in items]), Pairs())
 
 
-def _diff_values(old: Any, new: Any, step: str, comparator: Comparator) -> Iterator[Change]:
+def _diff_values(old: Any, new: Any, path: Path, comparator: Comparator) -> Iterator[Change]:
     old, new = to_python(old), to_python(new)
     if comparator.is_equal(old, new):
         return
     if isinstance(old, Pairs) and isinstance(new, Pairs):
-        yield from _diff_by_key(get_elements(old) or [], get_elements(new) or [], step, comparator)
+        yield from _diff_by_key(get_elements(old) or [], get_elements(new) or [], path, comparator)
     elif is_set(old) and is_set(new) and old.maker == new.maker:
-        yield from _diff_sets(old.items, new.items, step)
+        yield from _diff_sets(old.items, new.items, path)
     elif type(old) is type(new) and isinstance(old, list | tuple):
-        yield from _diff_sequences(old, new, step, comparator)
+        yield from _diff_sequences(old, new, path, comparator)
     elif isinstance(old, Instance) and isinstance(new, Instance) and comparator.is_equal(old.maker, new.maker):
-        yield from _diff_instances(old, new, step, comparator)
+        yield from _diff_instances(old, new, path, comparator)
     else:
-        yield Change(step, old, new)
+        yield Change(path, old, new)
 
 
-def _diff_instances(old: Instance, new: Instance, step: str, comparator: Comparator) -> Iterator[Change]:
+def _diff_instances(old: Instance, new: Instance, path: Path, comparator: Comparator) -> Iterator[Change]:
     """Compare two instances of one class. The order of their items may matter, as in an OrderedDict."""
     in_old, in_new = (get_elements(each) or [] for each in (old, new))
-    changes = _diff_by_key(in_old, in_new, step, comparator)
+    changes = _diff_by_key(in_old, in_new, path, comparator)
     if (first := next(changes, None)) is not None:
         yield first
         yield from changes
     elif not comparator.is_equal(old.items, new.items):
-        yield Change(step, old, new)
+        yield Change(path, old, new)
 
 
 def _diff_by_key(
-    old: Sequence[Element], new: Sequence[Element], step: str, comparator: Comparator
+    old: Sequence[Element], new: Sequence[Element], path: Path, comparator: Comparator
 ) -> Iterator[Change]:
     left = {(part.accessor, hashable_key(part.key)): part for part in old}
     for part in new:
         earlier = left.pop((part.accessor, hashable_key(part.key)), None)
         if earlier is None:
-            yield Change(step + part.step, NOTHING, part.value)
+            yield Change((*path, part), NOTHING, part.value)
         else:
-            yield from _diff_values(earlier.value, part.value, step + part.step, comparator)
+            yield from _diff_values(earlier.value, part.value, (*path, part), comparator)
     for part in left.values():
-        yield Change(step + part.step, part.value, NOTHING)
+        yield Change((*path, part), part.value, NOTHING)
 
 
-def _diff_sequences(old: Sequence[Any], new: Sequence[Any], step: str, comparator: Comparator) -> Iterator[Change]:
+def _diff_sequences(
+    old: Sequence[Any], new: Sequence[Any], path: Path, comparator: Comparator
+) -> Iterator[Change]:
     """Compare two sequences. A common prefix or suffix counts as unchanged, even if its indexes have shifted."""
     least = min(len(old), len(new))
     begin = next((at for at in range(least) if not comparator.is_equal(old[at], new[at])), least)
@@ -135,20 +143,22 @@ def _diff_sequences(old: Sequence[Any], new: Sequence[Any], step: str, comparato
     before, now = old[begin : len(old) - end], new[begin : len(new) - end]
     if len(before) == len(now):
         for at, (one, other) in enumerate(zip(before, now, strict=True), begin):
-            yield from _diff_values(one, other, f"{step}[{at}]", comparator)
+            yield from _diff_values(one, other, (*path, Element("[", at, None)), comparator)
         return
     for at, each in enumerate(before, begin):
-        yield Change(f"{step}[{at}]", each, NOTHING)
+        yield Change((*path, Element("[", at, None)), each, NOTHING)
     for at, each in enumerate(now, begin):
-        yield Change(f"{step}[{at}]", NOTHING, each)
+        yield Change((*path, Element("[", at, None)), NOTHING, each)
 
 
-def _diff_sets(old: Sequence[Any], new: Sequence[Any], step: str) -> Iterator[Change]:
+def _diff_sets(old: Sequence[Any], new: Sequence[Any], path: Path) -> Iterator[Change]:
     in_old, in_new = ({hashable_key(each): each for each in members} for members in (old, new))
-    for key in in_new.keys() - in_old.keys():
-        yield Change(step, NOTHING, in_new[key])
-    for key in in_old.keys() - in_new.keys():
-        yield Change(step, in_old[key], NOTHING)
+    for key, member in in_new.items():
+        if key not in in_old:
+            yield Change((*path, Element("", None, member)), NOTHING, member)
+    for key, member in in_old.items():
+        if key not in in_new:
+            yield Change((*path, Element("", None, member)), member, NOTHING)
 
 
 # ---- text diffs --------------------------------------------------------------------------------------------

@@ -7,17 +7,23 @@ that the transaction wrote: a BTree moves keys between its nodes, and unlinks a 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Any, NamedTuple
 
-from raftstorage.ops.browser.btrees import children_of, extract_contents, is_collection
-from raftstorage.ops.browser.changes import TOO_LARGE, UNREADABLE, list_nodes, list_written_nodes
+from raftstorage.ops.browser.btrees import children_of, is_collection
+from raftstorage.ops.browser.changes import (
+    TOO_LARGE,
+    UNLISTED_NODES,
+    UNREADABLE,
+    Group,
+    list_group_revisions,
+    list_nodes,
+)
 from raftstorage.ops.browser.diff import Change, diff_records, diff_value
-from raftstorage.ops.browser.keys import find_tree_value, find_value
 from raftstorage.ops.browser.snapshot import Snapshot, references_in
 from raftstorage.ops.browser.source import BLOB_CLASS, Revision, Source
 from raftstorage.ops.browser.urls import Location
-from raftstorage.ops.browser.values import NOTHING, ComparisonTooLarge, format_key, get_attribute, get_elements
+from raftstorage.ops.browser.values import NOTHING, ComparisonTooLarge, get_attribute
 from raftstorage.ops.inspection.log import MAX_REVISIONS
 from raftstorage.ops.inspection.packs import PACKED_CHANGES, is_packed
 from raftstorage.ops.inspection.pickle_reader import Reference
@@ -26,7 +32,7 @@ from raftstorage.proto.util.text import format_count
 
 #: A search examines at most this many transactions.
 MAX_EXAMINED_TRANSACTIONS = 200
-MOVED_KEYS = "Only some nodes of a BTree are compared here, so a key may only have moved from or to another node."
+TOO_MANY_NODES = "This object has too many items to compare here."
 
 
 class State(NamedTuple):
@@ -75,8 +81,8 @@ def read_state(source: Source, location: Location, at: bytes) -> State:
     if found is None:
         return State()
     if location.element_path:
-        value = _find_nested_value(view, found, location.element_path)
-        return State([found, *view.loaded_nodes], value)
+        element = view.find_element(found, location.element_path)
+        return State([found, *view.loaded_nodes], NOTHING if element is None else element.value)
     if not is_collection(found.record):
         nodes = list_nodes(view, children_of(found.record.state))
     else:
@@ -84,28 +90,21 @@ def read_state(source: Source, location: Location, at: bytes) -> State:
     return State([found, *(nodes or ())], is_complete=nodes is not None)
 
 
-def _find_nested_value(view: Snapshot, found: Revision, tokens: Sequence[str]) -> Any:
-    if (tree := view.tree(found)) is not None:
-        value = find_tree_value(tree, tokens[0])
-    else:
-        value = find_value(extract_contents(found.record).elements() or (), tokens[0])
-    for token in tokens[1:]:
-        value = find_value(get_elements(value) or (), token)
-    return value
-
-
 # ---- one transaction ---------------------------------------------------------------------------------------
 
 
-def compare(source: Source, location: Location, transaction: Any, written: Sequence[bytes] = ()) -> Difference:
+def compare(source: Source, location: Location, transaction: Any, groups: Sequence[Group] = ()) -> Difference:
     """Return what a transaction has changed at `location`.
 
-    `written` has oids of the nodes that the transaction wrote. They are compared if a BTree has too many nodes.
+    With `groups`, only those written records of the object are compared, which works for a BTree of any size.
     """
     if is_packed(transaction):
         return Difference(note=PACKED_CHANGES)
     before, after = Snapshot(source, previous_tid(transaction.tid)), Snapshot(source, transaction.tid)
-    old, new = (read_state(source, location, view.at) for view in (before, after))
+    if groups:
+        old, new = _read_written_states(before, after, location.oid, groups)
+    else:
+        old, new = (read_state(source, location, view.at) for view in (before, after))
     if problem := next((each.record.problem for each in (*old.records, *new.records) if each.record.problem), ""):
         return Difference(note=f"{UNREADABLE}: {problem}")
     try:
@@ -115,9 +114,23 @@ def compare(source: Source, location: Location, transaction: Any, written: Seque
             return Difference(is_gone=True)
         if new.records[0].record.class_name == BLOB_CLASS:
             return Difference(note=_describe_blob(source, old, new), is_new=not old.records)
-        return _compare_objects(before, old, after, new, written)
+        if not (old.is_complete and new.is_complete):
+            return Difference(note=TOO_MANY_NODES, is_new=not old.records)
+        note = "" if all(each.is_certain for each in groups) else UNLISTED_NODES
+        return Difference(_compare_objects(before, old, after, new), note, is_new=not old.records)
     except ComparisonTooLarge:
         return Difference(note=TOO_LARGE)
+
+
+def _read_written_states(before: Snapshot, after: Snapshot, oid: bytes, groups: Sequence[Group]) -> list[State]:
+    """Return an object's states before and after a transaction, with only the nodes that `groups` have changed."""
+    revisions = [list_group_revisions(before, after, each.oids)[:2] for each in groups]
+    states = []
+    for side, view in enumerate((before, after)):
+        owner = view.find(oid)
+        nodes = [node for each in revisions for node in each[side] if node.oid != oid]
+        states.append(State() if owner is None else State([owner, *nodes]))
+    return states
 
 
 def _describe_blob(source: Source, old: State, new: State) -> str:
@@ -126,30 +139,22 @@ def _describe_blob(source: Source, old: State, new: State) -> str:
     return f"The content was {'replaced' if old.records else 'stored'}: {' → '.join(texts)}"
 
 
-def _compare_objects(
-    before: Snapshot, old: State, after: Snapshot, new: State, written: Sequence[bytes]
-) -> Difference:
+def _compare_objects(before: Snapshot, old: State, after: Snapshot, new: State) -> list[Change]:
     owner = new.records[0]
-    is_complete = old.is_complete and new.is_complete
-    if is_complete:
-        unchanged = {(each.oid, each.serial) for each in old.records} & {(e.oid, e.serial) for e in new.records}
-        olds, news = ([e for e in state.records if (e.oid, e.serial) not in unchanged] for state in (old, new))
-    else:
-        olds, news, _ = list_written_nodes(before, after, written or [owner.oid])
-    if is_collection(owner.record):  # its own record holds only the declaration
+    unchanged = {(each.oid, each.serial) for each in old.records} & {(e.oid, e.serial) for e in new.records}
+    olds, news = ([e for e in state.records if (e.oid, e.serial) not in unchanged] for state in (old, new))
+    has_members = is_collection(owner.record) and len(new.records) > 1
+    if has_members:  # the collection's own record holds only the declaration
         olds, news = ([each for each in nodes if each.oid != owner.oid] for nodes in (olds, news))
     changes = diff_records([each.record for each in olds], [each.record for each in news])
-    if is_collection(owner.record):
-        key = get_attribute(owner.record.state, "_key")
-        changes = [_name_member(change, before, after, key) for change in changes]
-    return Difference(changes, "" if is_complete else MOVED_KEYS, is_new=not old.records)
+    return [_name_member(change, before, after, owner) for change in changes] if has_members else changes
 
 
-def _name_member(change: Change, before: Snapshot, after: Snapshot, key: Any) -> Change:
+def _name_member(change: Change, before: Snapshot, after: Snapshot, collection: Revision) -> Change:
     """Name a collection's member by its key. The tree of members has only oids as keys."""
     view, member = (before, change.old) if change.new is NOTHING else (after, change.new)
-    found = view.member_key(member.oid, key) if isinstance(member, Reference) and isinstance(key, str) else None
-    return change._replace(step="" if found is None else f"[{format_key(found)}]")
+    is_object = isinstance(member, Reference)
+    return change._replace(path=view.find_member_path(collection, bytes.fromhex(member.oid)) if is_object else ())
 
 
 # ---- all transactions --------------------------------------------------------------------------------------
@@ -210,8 +215,3 @@ def find_adjacent_changes(source: Source, location: Location, at: bytes) -> tupl
             return last, tid
         state = read_state(source, location, tid)
     return last, None
-
-
-def mark_lone_node(difference: Difference) -> Difference:
-    """Warn that a record which is shown on its own may be a part of a larger BTree."""
-    return replace(difference, note=difference.note or MOVED_KEYS)

@@ -2,19 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
 from itertools import islice
 from typing import Any
 
 from flask import render_template, request, url_for
 from raftstorage.client.cluster.calls.times import resolve_point
-from raftstorage.ops.browser.btrees import is_tree
+from raftstorage.ops.browser.changes import MAX_COMPARED_RECORDS, Group, group_records, is_tree_node
 from raftstorage.ops.browser.diff import MAX_CHANGES, Change, diff_text
-from raftstorage.ops.browser.history import Difference, History, compare, mark_lone_node
-from raftstorage.ops.browser.render import RenderedValue, format_timestamp
+from raftstorage.ops.browser.history import Difference, History, compare
+from raftstorage.ops.browser.render import RenderedValue, ValueRenderer, format_timestamp
 from raftstorage.ops.browser.snapshot import Snapshot
 from raftstorage.ops.browser.source import ReferenceIndex, Source
+from raftstorage.ops.browser.trails import check_trail
 from raftstorage.ops.browser.urls import (
     LIST_PAGE_SIZE,
     PAGE_SIZE,
@@ -31,20 +33,26 @@ from raftstorage.ops.inspection.log import decode_extension
 from raftstorage.ops.inspection.packs import is_packed
 from raftstorage.proto.tids import MAX_TID, Z64, parse_tid, previous_tid
 
-#: The maximum number of changes shown for one object.
-_MAX_SHOWN_CHANGES = 30
+#: The maximum number of changes shown for one object, at first and on each page that continues its changes.
+_MAX_SHOWN_CHANGES, _MAX_CONTINUED_CHANGES = 30, 500
+_UNGROUPED_NODE = "The transaction is too large to compare this node with the rest of its BTree."
 #: A changed string up to this length is shown in full instead of as a diff.
 _MAX_SHORT_TEXT_CHARS = 40
 
 
 @dataclass(slots=True)
 class RenderedChange:
-    """A change that is ready for display. For a text diff, `pieces` is set instead of `old` and `new`."""
+    """A change that is ready for display. For a text diff, `pieces` is set instead of `old` and `new`.
+
+    `old_url` and `new_url` lead to the complete texts, if the pieces are cut.
+    """
 
     step: str
     old: RenderedValue | None
     new: RenderedValue | None
     pieces: Sequence[Any] = ()
+    old_url: str = ""
+    new_url: str = ""
 
 
 class HistoryPages:
@@ -62,14 +70,19 @@ class HistoryPages:
         history = History(self._source, location, until)
         revisions = [
             _transaction_context(transaction)
-            | self._changes_context(difference, transaction.tid, location)
+            | self._changes_context(
+                difference,
+                transaction.tid,
+                location,
+                partial(location_url, location, "history", until=transaction.tid.hex()),
+            )
             | {"then": "" if is_packed(transaction) else location_url(location.at_tid(transaction.tid))}
-            for transaction, difference in islice(history, PAGE_SIZE)
+            for transaction, difference in islice(history, 1 if requested_offset("skip") else PAGE_SIZE)
         ]
         rest = history.unexamined
         return render_template(
             "history.html",
-            **header_context(location, view.find(location.oid), "history"),
+            **header_context(view, location, view.find(location.oid), "history"),
             history=history,
             revisions=revisions,
             newer=location_url(location, "history") if "until" in request.args else "",
@@ -92,61 +105,106 @@ class HistoryPages:
         )
 
     def transaction(self, tid: str) -> Any:
-        found, records = self._source.transaction(parse_tid(tid), requested_offset(), PAGE_SIZE + 1)
+        found = self._source.get_transaction(parse_tid(tid))
+        groups, is_grouped = self._list_groups(found, requested_offset(), PAGE_SIZE + 1)
         graph = self._reference_index.graph_if_cheap()
-        objects: dict[bytes, tuple[Location, list[bytes]]] = {}  # BTree nodes are grouped under their tree
+        objects: dict[bytes, tuple[Location, list[Group]]] = {}  # BTree nodes are listed under their tree
         view = Snapshot(self._source, self._source.latest_tid())  # the graph reflects the latest transaction
-        for record in records[:PAGE_SIZE]:
-            location = object_location(record.oid) if graph is None else view.locate(graph, record.oid)
-            objects.setdefault(location.oid, (location, []))[1].append(record.oid)
+        for group in groups[:PAGE_SIZE]:
+            oid = bytes.fromhex(group.oids[0])
+            location = object_location(oid) if graph is None else view.locate(graph, oid)
+            objects.setdefault(location.oid, (location, []))[1].append(group)
+        only = request.args.get("only")  # the written record whose object's changes this page continues
+        sections = [
+            self._object_context(found, location, its_groups, is_grouped=is_grouped)
+            for location, its_groups in objects.values()
+            if not only or any(only in each.oids for each in its_groups)
+        ]
         return render_template(
             "transaction.html",
             transaction=_transaction_context(found),
             then="" if is_packed(found) else location_url(object_location(Z64, at=found.tid)),
             is_packed=is_packed(found),
             extension=decode_extension(found.extension_bytes) if found.extension_bytes else None,
-            objects=[self._object_context(found, location, oids) for location, oids in objects.values()],
-            **pagination_urls(len(records), "transaction", tid=tid),
+            objects=sections,
+            has_paths=graph is not None,
+            whole=url_for("transaction", tid=tid, first=requested_offset()) if only else "",
+            **pagination_urls(len(groups), "transaction", tid=tid),
         )
 
-    def _object_context(self, transaction: Any, location: Location, oids: Sequence[bytes]) -> dict[str, Any]:
-        """Return the template context for an object that a transaction wrote. `oids` are its written records."""
+    def _list_groups(self, transaction: Any, first: int, count: int) -> tuple[Sequence[Group], bool]:
+        """Return some groups of written records, and True. If they cannot be grouped, return single records."""
+        oids = self._source.list_written(transaction, 0, MAX_COMPARED_RECORDS + 1)
+        if len(oids) > MAX_COMPARED_RECORDS or is_packed(transaction):
+            return [Group([oid]) for oid in self._source.list_written(transaction, first, count)], False
+        before, after = (Snapshot(self._source, at) for at in (previous_tid(transaction.tid), transaction.tid))
+        return group_records(before, after, oids)[first : first + count], True
+
+    def _object_context(
+        self, transaction: Any, now: Location, groups: Sequence[Group], *, is_grouped: bool
+    ) -> dict[str, Any]:
+        """Return the template context for an object that a transaction wrote. `now` is its current location."""
         tid = transaction.tid
-        found = self._source.find(location.oid, tid) or self._source.find_before(location.oid, tid)
-        difference = compare(self._source, location, transaction, oids)
-        is_located = location.crumbs[0].oid == Z64 or len(location.crumbs) > 1
-        if found and not is_located and is_tree(found.record.class_name, found.record.state):
-            difference = mark_lone_node(difference)
-        return self._changes_context(difference, tid, location) | {
+        view = Snapshot(self._source, tid)
+        location = now if check_trail(view, now).is_intact else object_location(now.oid)
+        found = view.find(now.oid) or self._source.find_before(now.oid, tid)
+        is_located = now.crumbs[0].oid == Z64 or len(now.crumbs) > 1
+        if is_grouped:
+            difference = compare(self._source, location, transaction, groups)
+        elif is_located or is_packed(transaction) or not is_tree_node(now.oid.hex(), view):
+            difference = compare(self._source, location, transaction)
+        else:
+            difference = Difference(note=_UNGROUPED_NODE)
+        link_rest = partial(
+            url_for, "transaction", tid=tid.hex(), first=requested_offset(), only=groups[0].oids[0]
+        )
+        return self._changes_context(difference, tid, location, link_rest) | {
             "short_name": class_name(found.record.class_name) if found else "object",
-            "to": location_url(location if is_packed(transaction) else location.at_tid(tid)),
+            "to": location_url(now if is_packed(transaction) else location.at_tid(tid)),
             "way": location.as_expression(),
+            "current_way": "" if location is now else now.as_expression(),
             "oid": location.crumbs[-1].name,
         }
 
-    def _changes_context(self, difference: Difference, tid: bytes, location: Location) -> dict[str, Any]:
-        """Return the template context for the changes that transaction `tid` made at `location`."""
-        changes = difference.changes
+    def _changes_context(
+        self, difference: Difference, tid: bytes, location: Location, link_rest: Callable[..., str]
+    ) -> dict[str, Any]:
+        """Return the template context for the changes that transaction `tid` made at `location`.
+
+        `link_rest(skip=N)` returns the URL of a page that has the changes after the first N.
+        """
+        skipped = requested_offset("skip")
+        end = skipped + (_MAX_CONTINUED_CHANGES if skipped else _MAX_SHOWN_CHANGES)
+        sides = [Snapshot(self._source, at) for at in (previous_tid(tid), tid)] if difference.changes else []
+        renderers = [view.renderer(location.at_tid(view.at)) for view in sides]
         return {
             "difference": difference,
-            "changes": [self._render_change(each, tid, location) for each in changes[:_MAX_SHOWN_CHANGES]],
-            "left": max(0, len(changes) - _MAX_SHOWN_CHANGES),
-            "may_have_more": len(changes) >= MAX_CHANGES,
+            "changes": [_render_change(each, *renderers) for each in difference.changes[skipped:end]],
+            "skipped": skipped,
+            "left": max(0, len(difference.changes) - end),
+            "rest": link_rest(skip=end),
+            "may_have_more": len(difference.changes) >= MAX_CHANGES,
         }
 
-    def _render_change(self, change: Change, tid: bytes, location: Location) -> RenderedChange:
-        old, new = to_python(change.old), to_python(change.new)
-        are_texts = isinstance(old, str) and isinstance(new, str)
-        if are_texts and (max(len(old), len(new)) > _MAX_SHORT_TEXT_CHARS or "\n" in old + new):
-            spans = [span._replace(text=escape_text(span.text)) for span in diff_text(old, new)]
-            return RenderedChange(change.step, None, None, spans)
-        before = self._render_value(old, change.step, location.at_tid(previous_tid(tid)))
-        return RenderedChange(change.step, before, self._render_value(new, change.step, location.at_tid(tid)))
 
-    def _render_value(self, value: Any, step: str, location: Location) -> RenderedValue | None:
-        if value is NOTHING or location.at is None:
-            return None
-        return Snapshot(self._source, location.at).renderer(location).render(value, step, location_url(location))
+def _render_change(change: Change, before: ValueRenderer, after: ValueRenderer) -> RenderedChange:
+    old, new = to_python(change.old), to_python(change.new)
+    are_texts = isinstance(old, str) and isinstance(new, str)
+    if are_texts and (max(len(old), len(new)) > _MAX_SHORT_TEXT_CHARS or "\n" in old + new):
+        spans = diff_text(old, new)
+        shown = RenderedChange(
+            change.step, None, None, [each._replace(text=escape_text(each.text)) for each in spans]
+        )
+        texts = ["".join(each.text for each in spans if each.kind != other) for other in ("new", "old")]
+        if texts != [old, new]:
+            shown.old_url = before.link_value(change.path)
+            shown.new_url = after.link_value(change.path)
+        return shown
+    return RenderedChange(
+        change.step,
+        None if old is NOTHING else before.render(old, change.path),
+        None if new is NOTHING else after.render(new, change.path),
+    )
 
 
 def _transaction_context(transaction: Any) -> dict[str, Any]:

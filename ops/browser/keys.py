@@ -15,7 +15,7 @@ from typing import Any
 
 from raftstorage.ops.browser.btrees import Item, Tree
 from raftstorage.ops.browser.search import SCALARS
-from raftstorage.ops.browser.values import NOTHING, Element, fingerprint, to_python
+from raftstorage.ops.browser.values import Element, Path, fingerprint, to_python
 from raftstorage.ops.inspection.pickle_reader import PickleReader
 
 _DIGEST_CHARS = 17
@@ -27,8 +27,7 @@ _MAX_TUPLE_ITEMS = 20
 def create_token(element: Element, *, is_in_tree: bool = False) -> str:
     if element.accessor == "[" and type(element.key) is int and abs(element.key) < 1 << 63:
         return str(element.key)
-    is_set_member = not element.accessor and element.key is None
-    key = element.value if is_set_member else element.key
+    key = element.value if element.is_member else element.key
     digest = fingerprint((element.accessor, key))
     return f"k{digest[:8].hex()}{_encode_key(key) if is_in_tree else ''}"
 
@@ -50,19 +49,24 @@ def _decode_key(token: str) -> Any:
     return PickleReader(b32decode(text + "=" * (-len(text) % 8)), lambda _: None).load()
 
 
-def find_value(elements: Iterable[Element], token: str) -> Any:
-    """Return the value of the element that `token` names, or NOTHING."""
+def create_tokens(path: Path, *, is_in_tree: bool) -> tuple[str, ...]:
+    """Return the token of each element. `is_in_tree` means that the first element is an item of a BTree."""
+    return tuple(create_token(each, is_in_tree=is_in_tree and not level) for level, each in enumerate(path))
+
+
+def find_element(elements: Iterable[Element], token: str) -> Element | None:
+    """Return the element that `token` names."""
     wanted = token[:_DIGEST_CHARS] if token.startswith("k") else token
     if isinstance(elements, Sequence) and token.isdecimal() and int(token) < len(elements):
-        guess = elements[int(token)]  # in a list, this saves the scan
+        guess: Element = elements[int(token)]  # in a list, this saves the scan
         if create_token(guess) == wanted:
-            return guess.value
-    return next((each.value for each in elements if create_token(each) == wanted), NOTHING)
+            return guess
+    return next((each for each in elements if create_token(each) == wanted), None)
 
 
-def find_tree_value(tree: Tree, token: str) -> Any:
-    """Return the value of the item that `token` names, or NOTHING. Raises ValueError if a scan is too long."""
+def find_tree_element(tree: Tree, token: str) -> Element | None:
+    """Return the item that `token` names. Raises ValueError if a scan is too long."""
     items: Iterable[Item] = tree.items()
     with suppress(ValueError):  # scan if the token has no key, or the tree has keys of an unknown order
         items = islice(tree.items(tree.find(_decode_key(token))), 1)
-    return find_value(map(tree.as_element, items), token)
+    return find_element(map(tree.as_element, items), token)

@@ -7,17 +7,17 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from itertools import islice
 from typing import Any
 
 from raftstorage.ops.browser.btrees import Item, Position, Size, Tree
-from raftstorage.ops.browser.keys import create_token
 from raftstorage.ops.browser.render import RenderedValue, format_label
 from raftstorage.ops.browser.search import is_key_less, parse_keys
-from raftstorage.ops.browser.snapshot import MAX_SUMMARIZED_BYTES, Snapshot, plain_attributes
+from raftstorage.ops.browser.snapshot import MAX_SUMMARIZED_BYTES, Snapshot, locate_object, plain_attributes
 from raftstorage.ops.browser.source import Revision
-from raftstorage.ops.browser.urls import Location, location_url
+from raftstorage.ops.browser.urls import Location
 from raftstorage.ops.browser.values import Element, format_key, format_value
 from raftstorage.ops.inspection.pickle_reader import Reference
 
@@ -40,6 +40,7 @@ class Listing:
         later: The position at which the next page starts. Empty on the last page.
         is_sorted: True if the user can jump to a key. Otherwise the user can filter the items by text.
         error: Why the page does not start at the requested key.
+        missing: The item that the user has looked for, if it is absent.
     """
 
     size: Size
@@ -48,6 +49,7 @@ class Listing:
     later: str = ""
     is_sorted: bool = False
     error: str = ""
+    missing: Element | None = None
 
 
 def paginate_elements(elements: Sequence[Element], begin: str, query: str) -> Listing:
@@ -67,7 +69,16 @@ def paginate_elements(elements: Sequence[Element], begin: str, query: str) -> Li
         [elements[number] for number in shown],
         str(max(0, first - PAGE_SIZE)) if first else "",
         str(first + PAGE_SIZE) if first + PAGE_SIZE < len(numbers) else "",
+        missing=_guess_item(elements, query) if query and not numbers else None,
     )
+
+
+def _guess_item(elements: Sequence[Element], query: str) -> Element | None:
+    """Return an item whose key is the typed text, if the elements are a mapping's items."""
+    if elements and elements[0].accessor == "[":
+        with suppress(ValueError):
+            return Element("[", parse_keys(query, elements[0].key)[0], None)
+    return None
 
 
 def _contains_text(value: Any, wanted: str) -> bool:
@@ -84,9 +95,13 @@ def paginate_tree(tree: Tree, begin: str, before: str, query: str) -> Listing:
     position = _parse_position(begin)
     if query:
         try:
-            position, found.error = _find_typed_key(tree, query)
+            position, absent = _find_typed_key(tree, query)
         except ValueError as error:
             found.error = str(error)
+        else:
+            if absent is not None:
+                found.error = f"There is no such key: {format_key(absent.key)}. These keys follow it."
+                found.missing = tree.as_element(absent)
     items: list[Item]
     if before and not query:
         behind = () if before == END else _parse_position(before)
@@ -106,15 +121,15 @@ def paginate_tree(tree: Tree, begin: str, before: str, query: str) -> Listing:
     return found
 
 
-def _find_typed_key(tree: Tree, query: str) -> tuple[Position, str]:
-    """Return the position of the typed key, and a message if the key is absent. Raises ValueError."""
+def _find_typed_key(tree: Tree, query: str) -> tuple[Position, Item | None]:
+    """Return the position of the typed key, and an item with that key if the key is absent. Raises ValueError."""
     keys = parse_keys(query, tree.first_key())
     for key in keys:
         position = tree.find(key)
         item = next(tree.items(position), None)
         if item is not None and not is_key_less(key, item.key):
-            return position, ""
-    return tree.find(keys[0]), f"There is no such key: {format_key(keys[0])}. These keys follow it."
+            return position, None
+    return tree.find(keys[0]), Item((), keys[0], None)
 
 
 def _parse_position(words: str) -> Position:
@@ -153,12 +168,13 @@ def build_table(
     renderer = view.renderer(location)
     rows = []
     for number, part in enumerate(listing.elements):
-        token = create_token(part, is_in_tree=listing.is_sorted)
-        alone = location_url(location.descend(location.oid, (*location.element_path, token), part.step))
-        row = Row(format_label(part), renderer.render(part.value, part.step, alone))
-        row.url = row.value.url or alone
+        shown = renderer.render(part.value, (part,))
+        is_object = part.is_member and shown.kind == "object"
+        row = Row(
+            shown.text if is_object else format_label(part), shown, shown.url or renderer.link_value((part,))
+        )
         if columns:
-            target = location.descend(bytes.fromhex(part.value.oid), (), part.step)
+            target = locate_object(location, bytes.fromhex(part.value.oid), (part,), is_in_tree=listing.is_sorted)
             row.cells = _render_cells(view, target, objects[number], columns)
         rows.append(row)
     return rows, columns
@@ -180,15 +196,19 @@ def _render_cells(
 ) -> list[RenderedValue | None]:
     named = dict(plain_attributes(found)) if found else {}
     cells: list[RenderedValue | None] = []
+    renderer = view.renderer(target)
     for name in columns:
         if name not in named:
             cells.append(None)
             continue
         value = named[name]
-        shown = view.renderer(target).render(value, f".{name}")
+        path = (Element(".", name, value),)
+        shown = renderer.render(value, path)
         if isinstance(value, Reference):
             shown.text, shown.summary = view.display_name(value) or shown.text, ""
-        shown.text = shown.text if len(shown.text) <= _MAX_CELL_CHARS else f"{shown.text[:_MAX_CELL_CHARS]}…"
+        if len(shown.text) > _MAX_CELL_CHARS:
+            shown.text = f"{shown.text[:_MAX_CELL_CHARS]}…"
+            shown.full_url = "" if shown.url else renderer.link_value(path)
         shown.omitted = 0
         cells.append(shown)
     return cells

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from datetime import UTC, date, datetime, timedelta
 from datetime import time as clock
 from decimal import Decimal
@@ -16,6 +16,7 @@ from uuid import UUID
 
 from raftstorage.ops.browser.values import (
     Element,
+    Path,
     class_name,
     escape_text,
     find_path,
@@ -46,7 +47,7 @@ class RenderedValue:
         url: The target of the link.
         summary: A one-line summary of the linked object.
         omitted: The number of elements, characters or bytes that are not shown.
-        full_url: The page that shows the complete value.
+        full_url: The page that shows the complete value, if this one is cut.
         type_name: The value's type, if its text could also stand for another type.
     """
 
@@ -64,30 +65,32 @@ class RenderedValue:
 class ValueRenderer:
     """Converts record values to `RenderedValue`s.
 
-    `link` returns the URL of a referenced object, and `summarize` returns a one-line summary of that object.
+    `link_object` returns the URL of a referenced object, and `link_value` that of the page with a complete value.
+    `summarize` returns a one-line summary of a referenced object. Paths start at the page's object or value.
     """
 
-    def __init__(self, link: Callable[[Reference, str], str], summarize: Callable[[Reference], str]) -> None:
-        self._link, self._summarize = link, summarize
+    def __init__(
+        self,
+        link_object: Callable[[Reference, Path], str],
+        link_value: Callable[[Path], str],
+        summarize: Callable[[Reference], str],
+    ) -> None:
+        self._link_object = link_object
+        self.link_value = link_value
+        self._summarize = summarize
 
-    def render(self, value: Any, step: str, full_url: str = "", depth: int = 0) -> RenderedValue:
-        """Render one value.
-
-        `step` is the path from the page's object to the value. `full_url` is the page that shows the complete
-        value.
-        """
+    def render(self, value: Any, path: Path, depth: int = 0) -> RenderedValue:
+        """Render the value at `path`."""
         value = to_python(value)
         match value:
             case Reference():
-                return self._render_reference(value, step)
+                return self._render_reference(value, path)
             case str():
                 text = escape_text(value[:MAX_TEXT_CHARS])
-                return RenderedValue("text", text, omitted=max(0, len(value) - MAX_TEXT_CHARS), full_url=full_url)
+                return self._mark_omitted(RenderedValue("text", text), len(value) - MAX_TEXT_CHARS, path)
             case bytes():
                 text = repr(value[:_MAX_SHOWN_BYTES])
-                return RenderedValue(
-                    "bytes", text, omitted=max(0, len(value) - _MAX_SHOWN_BYTES), full_url=full_url
-                )
+                return self._mark_omitted(RenderedValue("bytes", text), len(value) - _MAX_SHOWN_BYTES, path)
             case datetime() | clock():
                 return RenderedValue("time", format_time(value), title="" if value.tzinfo else "no time zone")
             case date():
@@ -99,38 +102,38 @@ class ValueRenderer:
         elements = get_elements(value)
         if elements is None:
             text = format_value(value, MAX_TEXT_CHARS)
-            return (
-                RenderedValue("plain", text, full_url=full_url) if "…" in text else RenderedValue("number", text)
-            )
-        return self._render_group(value, elements, step, full_url, depth)
+            if "…" in text:
+                return RenderedValue("plain", text, full_url=self.link_value(path))
+            return RenderedValue("number", text)
+        return self._render_group(value, elements, path, depth)
 
-    def _render_reference(self, value: Reference, step: str) -> RenderedValue:
+    def _mark_omitted(self, shown: RenderedValue, count: int, path: Path) -> RenderedValue:
+        return replace(shown, omitted=count, full_url=self.link_value(path)) if count > 0 else shown
+
+    def _render_reference(self, value: Reference, path: Path) -> RenderedValue:
         name = class_name(value.class_name) or "object"
         title = f"{value.class_name or 'an object'} 0x{int(value.oid, 16):x}"
         if value.database:
             return RenderedValue("plain", f"{name} in database {value.database}", title)
         weak = "weak reference to " if value.weak else ""
-        return RenderedValue("object", weak + name, title, self._link(value, step), self._summarize(value))
+        return RenderedValue("object", weak + name, title, self._link_object(value, path), self._summarize(value))
 
-    def _render_group(
-        self, value: Any, elements: Sequence[Element], step: str, full_url: str, depth: int
-    ) -> RenderedValue:
+    def _render_group(self, value: Any, elements: Sequence[Element], path: Path, depth: int) -> RenderedValue:
         line = format_value(value, _MAX_INLINE_CHARS)
         if "…" not in line and not _has_reference(elements):
             return RenderedValue("plain", line)
         if depth == MAX_DEPTH:
-            return RenderedValue("plain", line, full_url=full_url)
+            return RenderedValue("plain", line, full_url=self.link_value(path))
         has_names = not isinstance(to_python(value), tuple | list) or isinstance(value, Pairs)
         shown = [
             (
-                format_label(part) if has_names else "",
-                self.render(part.value, step + part.step, full_url, depth + 1),
+                format_label(part) if has_names and not part.is_member else "",
+                self.render(part.value, (*path, part), depth + 1),
             )
             for part in elements[:MAX_NESTED_ELEMENTS]
         ]
-        return RenderedValue(
-            "group", name_type(value), children=shown, omitted=len(elements) - len(shown), full_url=full_url
-        )
+        group = RenderedValue("group", name_type(value), children=shown)
+        return self._mark_omitted(group, len(elements) - len(shown), path)
 
 
 def _has_reference(elements: Sequence[Element]) -> bool:
@@ -146,8 +149,10 @@ def name_type(value: Any) -> str:
 
 
 def format_label(part: Element) -> str:
+    if part.is_member:
+        return format_key(part.value)
     if not part.accessor:
-        return str(part.key or "")  # such as "argument 1". A set's member has no label.
+        return str(part.key)  # such as "argument 1"
     is_name = part.accessor == "." and isinstance(part.key, str) and part.key.isidentifier()
     return str(part.key) if is_name else format_key(part.key)
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from datetime import date
 from decimal import Decimal
+from functools import partial
 from itertools import pairwise
 from typing import Any
 
@@ -12,6 +13,7 @@ from raftstorage.client.objects.change_feed import ReachabilityGraph
 from raftstorage.client.objects.records.index_state import INDEX_MODULE
 from raftstorage.ops.browser.btrees import (
     DATA_WRAPPER_CLASSES,
+    MAX_LOADS,
     Size,
     Tree,
     extract_contents,
@@ -19,16 +21,21 @@ from raftstorage.ops.browser.btrees import (
     is_collection,
     is_tree,
 )
-from raftstorage.ops.browser.render import ValueRenderer
+from raftstorage.ops.browser.keys import create_token, create_tokens, find_element, find_tree_element
+from raftstorage.ops.browser.render import ValueRenderer, format_label
 from raftstorage.ops.browser.source import NotFound, RecordReader, Revision, Source
 from raftstorage.ops.browser.urls import Location, location_url, object_location
 from raftstorage.ops.browser.values import (
+    Element,
+    Path,
     find_path,
-    format_key,
+    format_path,
     format_value,
     get_attribute,
     get_attributes,
+    get_elements,
     is_enum_member,
+    is_reference_to,
     to_python,
 )
 from raftstorage.ops.inspection.pickle_reader import Reference
@@ -51,7 +58,7 @@ class Snapshot(RecordReader):
         super().__init__(source, at)
         self.loaded_nodes: list[Revision] = []
 
-    def tree(self, found: Revision) -> Tree | None:
+    def tree(self, found: Revision, max_loads: int = MAX_LOADS) -> Tree | None:
         """Return the object as a `Tree`, or None if it is not a BTree."""
         record = found.record
         if not is_tree(record.class_name, record.state):
@@ -62,14 +69,29 @@ class Snapshot(RecordReader):
             self.loaded_nodes.append(node)
             return node.record.state
 
-        return Tree(record.class_name, record.state, load, lambda some: self.source.prefetch(some, self.at))
+        return Tree(record.class_name, record.state, load, partial(self.source.prefetch, at=self.at), max_loads)
+
+    def find_element(self, found: Revision, tokens: Sequence[str], max_loads: int = MAX_LOADS) -> Element | None:
+        """Return the element inside an object that the tokens lead to. Raises ValueError if a scan is too long."""
+        if (tree := self.tree(found, max_loads)) is not None:
+            element = find_tree_element(tree, tokens[0])
+        else:
+            element = find_element(extract_contents(found.record).elements() or (), tokens[0])
+        for token in tokens[1:]:
+            element = element and find_element(get_elements(element.value) or (), token)
+        return element
 
     # ---- summaries ---------------------------------------------------------------------------------------
 
     def renderer(self, location: Location) -> ValueRenderer:
         """Return a renderer for the values of the object at `location`."""
+        found = None if location.element_path else self.find(location.oid)
+        is_in_tree = found is not None and is_tree(found.record.class_name, found.record.state)
         return ValueRenderer(
-            lambda reference, step: location_url(location.descend(bytes.fromhex(reference.oid), (), step)),
+            lambda reference, path: location_url(
+                locate_object(location, bytes.fromhex(reference.oid), path, is_in_tree=is_in_tree)
+            ),
+            lambda path: location_url(locate_value(location, path, is_in_tree=is_in_tree)),
             self.summarize,
         )
 
@@ -134,6 +156,12 @@ class Snapshot(RecordReader):
         member = self.find(oid) if key else None
         return get_attribute(member.record.state, key) if member and key else None
 
+    def find_member_path(self, collection: Revision, oid: bytes) -> Path:
+        """Return the path to a collection's member by its key. Empty if it has none."""
+        attribute = get_attribute(collection.record.state, "_key")
+        key = self.member_key(oid, attribute) if isinstance(attribute, str) else None
+        return () if key is None else (Element("[", key, None),)
+
     # ---- paths -------------------------------------------------------------------------------------------
 
     def locate(self, graph: ReachabilityGraph, oid: bytes) -> Location:
@@ -144,12 +172,14 @@ class Snapshot(RecordReader):
         oids = graph.path_from_root(oid) or [oid]
         location = object_location(oids[0])
         for holder, held in pairwise(oids):
-            if (step := self.step_between(location, holder, held)) is not None:
-                location = location.descend(held, (), step)
+            if (path := self.path_between(location, holder, held)) is not None:
+                owner = self.find(location.oid)
+                is_in_tree = owner is not None and is_tree(owner.record.class_name, owner.record.state)
+                location = locate_object(location, held, path, is_in_tree=is_in_tree)
         return location
 
-    def step_between(self, owner: Location, holder: bytes, held: bytes) -> str | None:
-        """Return the Python syntax that leads from object `holder` to object `held`.
+    def path_between(self, owner: Location, holder: bytes, held: bytes) -> Path | None:
+        """Return the path from object `holder` to object `held`, which is empty if it is unknown.
 
         Returns None if `held` is an internal node of the same BTree or collection. `owner` is the location of
         `holder`, or of the tree or collection that `holder` belongs to.
@@ -162,11 +192,21 @@ class Snapshot(RecordReader):
             return None
         if self.is_index(holder):
             collection = self.find(owner.oid)
-            key = get_attribute(collection.record.state, "_key") if collection else None
-            found_key = self.member_key(held, key)
-            return "" if found_key is None else f"[{format_key(found_key)}]"
-        elements = extract_contents(record).elements() or ()
-        return find_path(elements, lambda value: isinstance(value, Reference) and value.oid == held.hex()) or ""
+            return () if collection is None else self.find_member_path(collection, held)
+        return find_path(extract_contents(record).elements() or (), partial(is_reference_to, oid=held)) or ()
+
+
+def locate_object(start: Location, oid: bytes, path: Path, *, is_in_tree: bool) -> Location:
+    """Return the location of the object that the value at `path` refers to."""
+    key = create_token(path[0], is_in_tree=True) if is_in_tree and path else ""
+    return start.descend(oid, (), format_path(path), key)
+
+
+def locate_value(start: Location, path: Path, *, is_in_tree: bool) -> Location:
+    """Return the location of the value at `path`. A set's member is shown as `{member}` in the trail."""
+    tokens = create_tokens(path, is_in_tree=is_in_tree)
+    step = "".join(each.step or f"{{{format_label(each)}}}" for each in path)
+    return start.descend(start.oid, (*start.element_path, *tokens), step)
 
 
 def references_in(value: Any) -> Sequence[Reference]:

@@ -17,13 +17,15 @@ from itertools import islice
 from pathlib import Path
 from typing import Any
 
-from raftstorage.client.backup.storage import SCHEME
+from raftstorage.client.backup.storage import SCHEME, BackupStorage, find_blob_size
 from raftstorage.client.objects.change_feed import ChangeFeed, ChangesLost, ReachabilityGraph
 from raftstorage.client.objects.opening import MEMORY_LOCATION, open_storage
 from raftstorage.client.objects.records.kinds import is_index_record
 from raftstorage.client.storage.features import StorageFeatures
+from raftstorage.client.storage.history.snapshot_reader import SnapshotReader
 from raftstorage.client.zodb import POSException
 from raftstorage.ops.connect.clusters import open_or_connect
+from raftstorage.ops.connect.storages import require_scheme
 from raftstorage.ops.inspection.log import TransactionFilter, latest_transactions, revisions_of
 from raftstorage.ops.inspection.packs import explain_packed_state
 from raftstorage.ops.inspection.pickle_reader import RecordSummary, Reference, summarize
@@ -32,8 +34,6 @@ from raftstorage.proto.tids import MAX_TID, Z64, next_tid
 #: Limits of the cache of parsed records: their number, and their total pickled size. A parsed record takes about
 #: ten times as much memory as its pickle. The most recent record is always cached.
 _MAX_CACHED_RECORDS, _MAX_CACHED_BYTES = 2000, 8 << 20
-#: The maximum number of a transaction's records to scan when looking up a blob's size.
-_MAX_SCANNED_RECORDS = 1000
 #: In a database with more objects, only a page of references builds the reference index.
 _MAX_AUTO_SCAN_OBJECTS = 20_000
 
@@ -64,6 +64,7 @@ def open_read_only(location: str, wait_timeout: float) -> Iterator[Any]:
     """Open a storage read-only. `location` accepts the same forms as in `raftstorage shell`."""
     if location.startswith(MEMORY_LOCATION):
         raise ValueError(f"cannot browse {location}: an in-memory database is empty each time it is opened")
+    require_scheme(location)
     if location.startswith(SCHEME):
         with closing(open_storage(location, {})) as storage:
             yield storage
@@ -163,10 +164,11 @@ class Source:
             raise NotFound(f"there is no blob {oid.hex()} in transaction {serial.hex()}") from None
 
     def blob_size(self, oid: bytes, serial: bytes) -> int | None:
-        """Return a blob's size in bytes, or None if its transaction is too large to scan or has been packed."""
-        found = next(iter(self.storage.iterator(serial, serial)), None)
-        records = islice(found or (), _MAX_SCANNED_RECORDS)
-        return next((each.blob.size for each in records if each.oid == oid and each.blob is not None), None)
+        """Return a blob's size in bytes without downloading it, or None if the revision has no blob."""
+        if isinstance(self.storage, BackupStorage):
+            return find_blob_size(self.storage, oid, serial)
+        found = SnapshotReader(self.storage.cluster, serial).blob_info(oid, serial)
+        return None if found is None else found[0]
 
     # ---- transactions ------------------------------------------------------------------------------------
 
@@ -184,14 +186,13 @@ class Source:
             raise NotFound(f"there is no transaction {tid.hex()}; a pack may have removed it")
         return found
 
-    def transaction(self, tid: bytes, first: int, count: int) -> tuple[Any, list[Any]]:
-        """Return a transaction and up to `count` of its records, starting at index `first`.
+    def list_written(self, transaction: Any, first: int, count: int) -> list[str]:
+        """Return the hexadecimal oids of up to `count` of a transaction's records, starting at index `first`.
 
-        A collection's indexes are skipped, but not its members. Raises NotFound if the transaction does not exist.
+        A collection's indexes are skipped, but not its members.
         """
-        found = self.get_transaction(tid)
-        records = (each for each in found if not is_index_record(each.data) or _is_member_node(each.data))
-        return found, list(islice(records, first, first + count))
+        records = (each for each in transaction if not is_index_record(each.data) or _is_member_node(each.data))
+        return [each.oid.hex() for each in islice(records, first, first + count)]
 
 
 class RecordReader:

@@ -19,7 +19,7 @@ from raftstorage.proto.tids import Z64
 _MAX_CRUMBS, _MAX_STEP_CHARS = 12, 80
 #: A key in a URL.
 TOKEN_PATTERN = r"-?\d{1,19}|k[0-9a-f]{16}[A-Z2-7]*"  # noqa: S105
-_CRUMB = re.compile(rf"([0-9a-f]{{1,16}})((?:\.(?:{TOKEN_PATTERN}))*) (.*)", re.DOTALL)
+_CRUMB = re.compile(rf"([0-9a-f]{{1,16}})((?:\.(?:{TOKEN_PATTERN}))*)(?:~({TOKEN_PATTERN}))? (.*)", re.DOTALL)
 
 #: The path to a nested value: a key's token for each level, starting from the object's state. See `keys.py`.
 ElementPath = tuple[str, ...]
@@ -33,22 +33,27 @@ _HEX = re.compile(r"[0-9a-f]{1,16}", re.IGNORECASE)
 
 @dataclass(frozen=True, slots=True)
 class Crumb:
-    """One breadcrumb. `step` is the Python syntax that leads here from the previous breadcrumb."""
+    """One breadcrumb. `step` is the Python syntax that leads here from the previous breadcrumb.
+
+    If the previous breadcrumb is a BTree, `key` is the token of the item that refers to this object.
+    """
 
     oid: bytes
     element_path: ElementPath
     step: str
+    key: str = ""
 
     def __str__(self) -> str:
         tokens = "".join(f".{token}" for token in self.element_path)
-        return f"{int.from_bytes(self.oid):x}{tokens} {self.step}"
+        key = f"~{self.key}" if self.key else ""
+        return f"{int.from_bytes(self.oid):x}{tokens}{key} {self.step}"
 
     @property
     def name(self) -> str:
         return f"0x{int.from_bytes(self.oid):x}"
 
 
-def _truncate_step(step: str) -> str:
+def truncate_step(step: str) -> str:
     text = step.encode(errors="backslashreplace").decode()
     return text if len(text) <= _MAX_STEP_CHARS else f"{text[: _MAX_STEP_CHARS - 1]}…"
 
@@ -58,7 +63,7 @@ def _parse_crumb(text: str) -> Crumb | None:
     if found is None:
         return None
     inside = tuple(found[2].split(".")[1:])
-    return Crumb(int(found[1], 16).to_bytes(8), inside, found[3][:_MAX_STEP_CHARS])
+    return Crumb(int(found[1], 16).to_bytes(8), inside, found[4][:_MAX_STEP_CHARS], found[3] or "")
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,12 +85,12 @@ class Location:
     def element_path(self) -> ElementPath:
         return self.crumbs[-1].element_path
 
-    def descend(self, oid: bytes, inside: ElementPath, step: str) -> Location:
+    def descend(self, oid: bytes, inside: ElementPath, step: str, key: str = "") -> Location:
         """Return the location one step further. If it is already on the trail, the trail is cut back to it."""
         for number, crumb in enumerate(self.crumbs):
             if (crumb.oid, crumb.element_path) == (oid, inside):
                 return replace(self, crumbs=self.crumbs[: number + 1])
-        way = [*self.crumbs, Crumb(oid, inside, _truncate_step(step))]
+        way = [*self.crumbs, Crumb(oid, inside, truncate_step(step), key)]
         return replace(self, crumbs=way[-_MAX_CRUMBS:])
 
     def at_tid(self, at: bytes | None) -> Location:
@@ -120,9 +125,9 @@ def requested_location(oid: str, storage: object) -> Location:
     return Location(way, at) if way and way[-1].oid == target else object_location(target, (), at)
 
 
-def requested_offset() -> int:
+def requested_offset(parameter: str = "first") -> int:
     """Return the index of the first entry that the current request asks for."""
-    words = request.args.get("first", "")
+    words = request.args.get(parameter, "")
     return int(words) if words.isdecimal() and len(words) < 10 else 0
 
 

@@ -13,6 +13,7 @@ import hashlib
 import operator
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from datetime import UTC, date, datetime, time, timedelta, timezone, tzinfo
 from decimal import Decimal
 from typing import Any, NamedTuple, overload
@@ -186,6 +187,11 @@ class Element(NamedTuple):
     value: Any
 
     @property
+    def is_member(self) -> bool:
+        """Whether this is a member of a set."""
+        return not self.accessor and self.key is None
+
+    @property
     def step(self) -> str:
         """The Python syntax that accesses this element, such as `.name` or `[3]`."""
         is_name = self.accessor == "." and isinstance(self.key, str) and self.key.isidentifier()
@@ -244,9 +250,25 @@ def _instance_elements(value: Instance, depth: int = 0) -> list[Element]:
     return [*found, *(get_elements(value.items) or () if value.items is not None else ())]
 
 
-def find_path(elements: Sequence[Element], predicate: Callable[[Any], bool]) -> str | None:
-    """Return the path, in Python syntax, to the first nested value that satisfies `predicate`, or None."""
-    queue: deque[tuple[Iterator[Element], tuple[Element, ...]]] = deque([(iter(elements), ())])
+#: The elements that lead from an object or a value to a value inside it.
+Path = tuple[Element, ...]
+
+
+def format_path(path: Path) -> str:
+    """Return a path in Python syntax, such as `.tags[1]`."""
+    return "".join(each.step for each in path)
+
+
+def is_reference_to(value: Any, oid: bytes) -> bool:
+    return isinstance(value, Reference) and not value.database and value.oid == oid.hex()
+
+
+def list_paths(elements: Sequence[Element], predicate: Callable[[Any], bool]) -> Iterator[Path]:
+    """Yield the paths to the nested values that satisfy `predicate`, shortest first.
+
+    Raises ComparisonTooLarge after MAX_STEPS values.
+    """
+    queue: deque[tuple[Iterator[Element], Path]] = deque([(iter(elements), ())])
     seen: set[int] = set()  # a value may contain itself
     left = MAX_STEPS
     while queue:
@@ -254,12 +276,18 @@ def find_path(elements: Sequence[Element], predicate: Callable[[Any], bool]) -> 
         for part in below:
             left -= 1
             if predicate(part.value):
-                return "".join(each.step for each in (*above, part))
+                yield (*above, part)
             if left < 0:
-                return None
+                raise ComparisonTooLarge
             if id(part.value) not in seen and (inner := get_elements(part.value)):
                 seen.add(id(part.value))
                 queue.append((iter(inner), (*above, part)))
+
+
+def find_path(elements: Sequence[Element], predicate: Callable[[Any], bool]) -> Path | None:
+    """Return the first of `list_paths`, or None if it finds none."""
+    with suppress(ComparisonTooLarge):
+        return next(list_paths(elements, predicate), None)
     return None
 
 

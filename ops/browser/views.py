@@ -16,10 +16,11 @@ from raftstorage.client.objects.change_feed import ReachabilityGraph
 from raftstorage.ops.browser.btrees import Size, extract_contents, is_collection
 from raftstorage.ops.browser.history import find_adjacent_changes, read_state
 from raftstorage.ops.browser.listing import Listing, build_table, paginate_elements, paginate_tree
-from raftstorage.ops.browser.render import format_timestamp, name_type
+from raftstorage.ops.browser.render import format_label, format_timestamp, name_type
 from raftstorage.ops.browser.search import CollectionSearcher, SearchRequest
-from raftstorage.ops.browser.snapshot import Snapshot
+from raftstorage.ops.browser.snapshot import Snapshot, locate_value
 from raftstorage.ops.browser.source import BLOB_CLASS, ReferenceIndex, Revision, Source
+from raftstorage.ops.browser.trails import TrailCheck, check_trail
 from raftstorage.ops.browser.urls import (
     LIST_PAGE_SIZE,
     PAGE_SIZE,
@@ -34,6 +35,7 @@ from raftstorage.ops.browser.values import (
     Element,
     class_name,
     escape_text,
+    format_path,
     format_value,
     get_elements,
     to_python,
@@ -54,10 +56,11 @@ _MAX_AUTO_FETCH_BYTES = 4 << 20
 _IMAGE_SIGNATURES = {b"\x89PNG\r\n\x1a\n": "image/png", b"\xff\xd8\xff": "image/jpeg", b"GIF8": "image/gif"}
 
 
-def header_context(location: Location, found: Revision | None, view: str) -> dict[str, Any]:
+def header_context(snapshot: Snapshot, location: Location, found: Revision | None, view: str) -> dict[str, Any]:
     """Return the template context for the header of an object's pages: breadcrumbs, class and tabs.
 
-    `found` is None if the object does not exist at the requested time.
+    `found` is None if the object does not exist at the requested time. The trail is checked at the location's
+    time, or else in `snapshot`.
     """
     name = found.record.class_name if found else ""
     ancestors = [
@@ -65,10 +68,11 @@ def header_context(location: Location, found: Revision | None, view: str) -> dic
     ]
     return {
         "crumbs": [(way.crumbs[-1].step or way.crumbs[-1].name, location_url(way)) for way in ancestors],
+        "trail": check_trail(Snapshot(snapshot.source, location.at or snapshot.at), location),
         "class_name": name,
         "short_name": class_name(name) or "object",
         "oid": f"0x{int.from_bytes(location.oid):x}",
-        "size": found.size if found else None,
+        "size": found.size if found and name != BLOB_CLASS else None,
         "at": format_timestamp(location.at) if location.at else None,
         "now": location_url(location.at_tid(None), view),
         "tabs": [(title, location_url(location, each), each == view) for each, title in _TABS],
@@ -91,7 +95,7 @@ class CollectionPages:
         self._source = source
         self._searcher = CollectionSearcher(source)
 
-    def members(self, view: Snapshot, found: Revision, location: Location, *, is_unreachable: bool) -> Any:
+    def members(self, view: Snapshot, found: Revision, location: Location, header: dict[str, Any]) -> Any:
         filters = {
             name: words
             for name, words in request.args.items()
@@ -117,9 +121,8 @@ class CollectionPages:
         next_offset = wanted.offset + LIST_PAGE_SIZE
         return render_template(
             "collection.html",
-            **header_context(location, found, "object") | {"short_name": f"Collection of {class_name(answer.of)}"},
+            **header | {"short_name": f"Collection of {class_name(answer.of)}"},
             **change_context(view, location),
-            is_unreachable=is_unreachable,
             answer=answer,
             wanted=wanted,
             rows=rows,
@@ -132,10 +135,11 @@ class CollectionPages:
 
 
 def blob_context(source: Source, found: Revision) -> dict[str, Any]:
-    """Return the template context for a blob. For a small blob, it includes an image or text preview."""
+    """Return the template context for a blob. A large blob is fetched for a preview only on request."""
     oid, tid, size = found.oid.hex(), found.serial.hex(), source.blob_size(found.oid, found.serial)
     shown: dict[str, Any] = {"size": size, "download": url_for("blob", oid=oid, tid=tid)}
-    if size is not None and size <= _MAX_AUTO_FETCH_BYTES:
+    shown["is_fetched"] = size is not None and (size <= _MAX_AUTO_FETCH_BYTES or "preview" in request.args)
+    if size is not None and shown["is_fetched"]:
         with source.blob(found.oid, found.serial).open("rb") as file:
             begin = file.read(_MAX_TEXT_CHARS)
         if _image_type(begin):
@@ -173,14 +177,17 @@ class ObjectPages:
         if found is None:
             self._source.revisions(location.oid, 0, 1)  # raises NotFound if the object never existed
         value = read_state(self._source, location, view.at).value if location.element_path else None
+        header = header_context(view, location, found, "object")
         if found is None or value is NOTHING:
-            context = header_context(location, found, "object")
-            return render_template("gone.html", **context, what="item" if found else "object"), 404
+            return render_template("gone.html", **header, what="item" if found else "object"), 404
+        header["is_reachable"] = self._is_reachable(location, header["trail"])
         if is_collection(found.record) and not location.element_path:
-            return self._collections.members(view, found, location, is_unreachable=self._is_unreachable(location))
-        return self._render_contents(view, found, location, value)
+            return self._collections.members(view, found, location, header)
+        return self._render_contents(view, found, location, value, header)
 
-    def _render_contents(self, view: Snapshot, found: Revision, location: Location, value: Any) -> str:
+    def _render_contents(
+        self, view: Snapshot, found: Revision, location: Location, value: Any, header: dict[str, Any]
+    ) -> str:
         """Render an object, or else `value` if the location is inside the object."""
         begin, before, words = (request.args.get(name, "") for name in ("from", "before", "find"))
         listing = None
@@ -195,9 +202,9 @@ class ObjectPages:
         rows, columns = build_table(view, location, listing) if listing else ([], [])
         return render_template(
             "object.html",
-            **header_context(location, found, "object"),
+            **header,
             **change_context(view, location),
-            is_unreachable=self._is_unreachable(location),
+            missing=_missing_item_context(location, listing),
             listing=listing,
             rows=rows,
             columns=columns,
@@ -209,10 +216,13 @@ class ObjectPages:
             query=request.args,
         )
 
-    def _is_unreachable(self, location: Location) -> bool:
-        """Return whether the object is known to be unreachable in the current state, which the page shows."""
-        graph = self._reference_index.graph_if_cheap() if location.oid != Z64 and not location.at else None
-        return graph is not None and not graph.path_from_root(location.oid)
+    def _is_reachable(self, location: Location, trail: TrailCheck) -> bool | None:
+        """Return whether the root leads to the object now, or None if unknown. A past state needs no warning."""
+        if location.oid == Z64 or location.at:
+            return True
+        if (graph := self._reference_index.graph_if_cheap()) is not None:
+            return bool(graph.path_from_root(location.oid))
+        return True if trail.is_intact and location.crumbs[0].oid == Z64 else None
 
     def blob(self, oid: str, tid: str) -> Any:
         """Serve a blob as a download. An image can also be served inline, with the `view` parameter."""
@@ -243,6 +253,14 @@ class ObjectPages:
         except ValueError:
             return redirect(url_for("transactions", until=resolve_point(self._source.storage, words).hex()))
         return redirect(url_for("object", oid=f"{int.from_bytes(oid):x}"))
+
+
+def _missing_item_context(location: Location, listing: Listing | None) -> dict[str, str] | None:
+    """Return the label and the history's URL of the key that the user has looked for in vain."""
+    if listing is None or listing.missing is None:
+        return None
+    item = locate_value(location, (listing.missing,), is_in_tree=listing.is_sorted)
+    return {"label": format_label(listing.missing), "history": location_url(item, "history")}
 
 
 def _scalar_context(value: Any) -> dict[str, Any]:
@@ -283,7 +301,7 @@ class ReferencePages:
         shown = [] if graph is None else self._describe_referrers(view, graph, location.oid, holders[:PAGE_SIZE])
         return render_template(
             "references.html",
-            **header_context(location, view.find(location.oid), "references"),
+            **header_context(view, location, view.find(location.oid), "references"),
             holders=shown,
             is_read=graph is not None,
             loads=self._reference_index.loads,
@@ -298,9 +316,10 @@ class ReferencePages:
         found = []
         for holder in holders:
             location = view.locate(graph, holder)
-            step = view.step_between(location, holder, oid)
+            path = view.path_between(location, holder, oid)
             owner = view.find(location.oid)
-            if owner is not None and step is not None:
+            if owner is not None and path is not None:
                 name, way = class_name(owner.record.class_name), location.as_expression()
+                step = format_path(path)
                 found.append({"to": location_url(location), "way": way, "step": step, "class_name": name})
         return found

@@ -16,6 +16,7 @@ from raftstorage.client.storage.history.snapshot_reader import SnapshotReader
 from raftstorage.client.storage.history.transaction_reader import TransactionReader
 from raftstorage.ops.connect.ancestry import find_in_backup, find_in_cluster, timeline_ids
 from raftstorage.ops.connect.clusters import open_cluster
+from raftstorage.ops.connect.storages import require_scheme
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.epochs import Position, Presence
 from raftstorage.proto.sites import BACKUP_PREFIX, backup_location
@@ -199,6 +200,7 @@ class BackupSource:
 @contextmanager
 def open_source(location: str, wait_timeout: float) -> Iterator[Source]:
     """Open addresses, embedded:DIR or backup:LOCATION."""
+    require_scheme(location)
     if location.startswith(BACKUP_PREFIX) and backup_location(location) is not None:
         with closing(open_backup(location)) as storage:
             yield BackupSource(storage, is_fixed="at" in parse_backup_uri(location)[1])

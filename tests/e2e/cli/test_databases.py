@@ -152,18 +152,22 @@ def test_browse_switches_between_databases(addresses: str, monkeypatch: pytest.M
     def visit(pages: Any, *_: Any, **__: Any) -> None:
         get = Client(pages).get
         assert "in shop" in get("/").text
-        assert 'href="/database/blog/"' in get("/databases").text
+        assert 'href="/database/blog@' in get("/databases").text
         page = get("/database/blog/").text
-        assert "in blog" in page and 'href="/database/blog/transactions"' in page
+        assert "in blog" in page and re.search(r'href="/database/blog@[^/]+/transactions"', page)
         assert get("/database/typo/").status_code == 404
         run("database", "create", "moving", "--cluster", addresses)
         with open_database(f"{addresses}/moving") as db, db.transaction() as connection:
             connection.root["name"] = "the first owner"
-        assert "the first owner" in get("/database/moving/").text
+        link = re.search(r'href="([^"]*)">objects', get("/database/moving/").text)[1]
+        assert "the first owner" in get(link).text
         run("database", "rename", "moving", "moved", "--cluster", addresses)
         run("database", "create", "moving", "--cluster", addresses)
         assert "empty" in get("/database/moving/").text
         assert "the first owner" in get("/database/moved/").text
+        refusal = get(link)
+        assert refusal.status_code == 409 and "the name moving now means another database" in refusal.text
+        assert "the first owner" in get(re.search(r'href="([^"]*)">moved', refusal.text)[1]).text
         for name in ("moving", "moved"):
             run("database", "drop", name, "--yes", "--force", "--cluster", addresses)
         print("visited")

@@ -1,10 +1,13 @@
-"""Reads the browser's pages as a person does."""
+"""Reads the browser's pages as a person does, and edits a small site."""
 
 from __future__ import annotations
 
 import re
+import time
 from html import unescape
 
+from BTrees.OOBTree import OOBTree
+from persistent import Persistent
 from raftstorage.ops.browser.app import create_app
 from raftstorage.ops.browser.source import Source
 
@@ -49,6 +52,34 @@ class Page:
             for section in re.findall(r"<section>.*?</section>", self.html, re.DOTALL)
         ]
         return sections + (self.click("older").list_sections() if self.find_link("older") else [])
+
+
+class SmallTree(OOBTree):
+    max_leaf_size = max_internal_size = 4
+
+
+class Item(Persistent):
+    def __init__(self, name, is_sold=False):
+        self.name = name
+        self.is_sold = is_sold
+
+
+class Site:
+    def __init__(self, db):
+        self.db = db
+        self.storage = db.storage
+
+    def commit(self, user, change):
+        with self.db.transaction() as connection:
+            connection.transaction_manager.get().user = user
+            change(connection.root())
+        return self.storage.lastTransaction()
+
+    def pack(self):
+        self.storage.pack(time.time() + 1)
+
+    def browse(self):
+        return Page.open_root(self.storage)
 
 
 def strip_tags(html):

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import random
-import time
 from collections import OrderedDict
 from contextlib import closing
 from itertools import pairwise
@@ -11,7 +10,6 @@ from itertools import pairwise
 import pytest
 import ZODB
 from BTrees.OOBTree import OOBTree
-from persistent import Persistent
 from persistent.mapping import PersistentMapping
 from raftstorage.client import ClientStorage
 from raftstorage.client import open as open_database
@@ -20,37 +18,9 @@ from raftstorage.ops.inspection import show
 from raftstorage.ops.output.errors import CommandError
 from ZODB.blob import Blob
 
-from tests.unit.ops.browser.pages import Page
+from tests.unit.ops.browser.pages import Item, Page, Site, SmallTree
 
 pytestmark = pytest.mark.integration
-
-
-class SmallTree(OOBTree):
-    max_leaf_size = max_internal_size = 4
-
-
-class Item(Persistent):
-    def __init__(self, name, is_sold=False):
-        self.name = name
-        self.is_sold = is_sold
-
-
-class Site:
-    def __init__(self, db):
-        self.db = db
-        self.storage = db.storage
-
-    def commit(self, user, change):
-        with self.db.transaction() as connection:
-            connection.transaction_manager.get().user = user
-            change(connection.root())
-        return self.storage.lastTransaction()
-
-    def pack(self):
-        self.storage.pack(time.time() + 1)
-
-    def browse(self):
-        return Page.open_root(self.storage)
 
 
 @pytest.fixture
@@ -115,9 +85,7 @@ def test_pages_agree_with_a_model_of_edits_splits_deletions_and_packs(site, roun
                 assert "did not exist at that time" in then.text
     for (_, _, old), (_, tid, new) in list(pairwise(states))[packed_count:]:
         page = tree.open(f"/transactions/{tid.hex()}")
-        assert "may only have moved" in page.text or all(
-            line in page.text for line in describe_changes(old, new, labels)
-        )
+        assert all(line in page.text for line in describe_changes(old, new, labels))
 
 
 def test_nobody_is_credited_with_packed_changes(site):

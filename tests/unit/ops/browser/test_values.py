@@ -91,7 +91,7 @@ def changed(old: Any, new: Any) -> set[tuple[str, str, str]]:
     def shown(value: Any) -> str:
         return "-" if value is NOTHING else format_value(value)
 
-    return {(step, shown(one), shown(other)) for step, one, other in diff_records([record(old)], [record(new)])}
+    return {(each.step, shown(each.old), shown(each.new)) for each in diff_records([record(old)], [record(new)])}
 
 
 def test_changes_include_their_path() -> None:

@@ -84,7 +84,9 @@ def opcodes() -> st.SearchStrategy[bytes]:
 def render_all_pages(records: tuple[bytes, ...]) -> None:
     storage = Records()
     storage.records = {bytes(8): records[:2], bytes(7) + b"\1": records[2:]}  # type: ignore[dict-item]
-    app = create_app(Source(storage))
+    source = Source(storage)
+    source.blob_size = lambda *_: None  # the fake storage has no blobs
+    app = create_app(source)
     app.testing = True
     for page in PAGES:
         assert app.test_client().get(page).status_code in (200, 404), page
