@@ -14,8 +14,8 @@ from typing import NamedTuple
 
 from raftstorage.client.backup.archive import RolledBack
 from raftstorage.client.backup.segment import TransactionHeader
-from raftstorage.client.backup.stores import Missing, Unavailable
-from raftstorage.client.errors import ClientDisconnected, EmbeddedError
+from raftstorage.client.backup.stores import Missing
+from raftstorage.client.errors import EmbeddedError
 from raftstorage.ops.mirror.decoder import Decoder
 from raftstorage.ops.mirror.engines import TargetUnavailable
 from raftstorage.ops.mirror.sources import GapInHistory, Record, Source, SourceChanged, SourceState, open_source
@@ -26,13 +26,14 @@ from raftstorage.ops.output.progress import track_bytes
 from raftstorage.ops.retries import Failure, run_rounds
 from raftstorage.proto.epochs import Ancestry, compare
 from raftstorage.proto.tids import Z64
+from transaction.interfaces import TransientError
 
 POLL_SECONDS = 1.0
 BACKOFF_SECONDS = 0.5, 30.0
 #: A run without --follow gives up after this many attempts.
 MAX_ATTEMPTS = 3
 #: After these errors, a round with new connections may succeed. A backup's segments go Missing when they merge.
-_TRANSIENT = SourceChanged, TargetUnavailable, ClientDisconnected, EmbeddedError, Unavailable, Missing, RolledBack
+_TRANSIENT = SourceChanged, TargetUnavailable, TransientError, EmbeddedError, Missing, RolledBack
 
 
 class Result(NamedTuple):

@@ -88,7 +88,9 @@ def change_at_random(rng, root, model):
     return deleted
 
 
-def test_show_lists_exactly_the_changed_values(db, run, seed):
+@pytest.mark.parametrize("max_nodes", [changes.MAX_COUNTED_LEAVES, 4])
+def test_show_lists_exactly_the_changed_values(db, run, seed, max_nodes, monkeypatch):
+    monkeypatch.setattr(changes, "MAX_COUNTED_LEAVES", max_nodes)
     rng, model, expected = random.Random(seed), {}, {}
     with db.transaction() as connection:
         connection.root.products, connection.root.tree = [Product() for _ in range(3)], SmallTree()
@@ -101,7 +103,10 @@ def test_show_lists_exactly_the_changed_values(db, run, seed):
             expected[db.lastTransaction().hex()] = pairs, deleted
     for tid, (pairs, deleted) in expected.items():
         found = defaultdict(list)
-        for record in json.loads(run("show", tid, "--json"))["records"]:
+        records = json.loads(run("show", tid, "--json"))["records"]
+        if max_nodes == 4 and any(each.get("note") == changes.UNLISTED_NODES for each in records):
+            continue
+        for record in records:
             owner = record["oid"] if record["class"].endswith("Product") else "tree"
             for change in record.get("changes", []):
                 found[owner, change["path"]].append((change["old"], change["new"]))
