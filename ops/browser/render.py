@@ -47,7 +47,7 @@ class RenderedValue:
         url: The target of the link.
         summary: A one-line summary of the linked object.
         omitted: The number of elements, characters or bytes that are not shown.
-        full_url: The page that shows the complete value, if this one is cut.
+        full_url: The page that shows the complete value, if the value is cut.
         type_name: The value's type, if its text could also stand for another type.
     """
 

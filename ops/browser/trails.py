@@ -23,7 +23,7 @@ from raftstorage.ops.browser.values import (
 )
 from raftstorage.ops.inspection.pickle_reader import Reference
 
-#: The most nodes of a BTree that one step loads. Only a key of unknown order needs more than the tree's depth.
+#: The most nodes of a BTree that a step loads. Only a key of unknown order needs more than the tree's depth.
 MAX_STEP_LOADS = 12
 
 

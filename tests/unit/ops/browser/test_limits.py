@@ -139,6 +139,16 @@ def test_paths_agree_with_the_model(edited_site, limit, monkeypatch, rng):
                     assert (mark in page.text) == (state.get(key) != then[key])
 
 
+def test_nodes_that_were_changed_and_then_unlinked_count_once(site):
+    def edit_and_clear(root):
+        root["tree"].update({0: "edited", 19: "edited", 20: "added"})
+        root["tree"].clear()
+
+    site.commit("ada", lambda root: root.update(tree=SmallTree(dict.fromkeys(range(20), 1))))
+    page = site.browse().open(f"/transactions/{site.commit('bob', edit_and_clear).hex()}")
+    assert (page.html.count("<del>"), page.html.count("<ins>")) == (20, 0)
+
+
 def test_a_path_through_a_large_tree_costs_a_few_loads(site, monkeypatch):
     created = site.commit(
         "ada", lambda root: root.update(tree=SmallTree({f"k{n}": Item("a") for n in range(300)}))

@@ -142,6 +142,16 @@ def test_a_pack_removes_garbage_without_a_rebuild(source, target):
     assert (read_values(target), messages) == ({0: "root", 2: "unreachable, but stored"}, [])
 
 
+def test_a_pack_beyond_the_mirror_causes_a_rebuild(source, target):
+    update_mirror(source, target)
+    write(source, {1: None})  # the root still refers to it, and the pack removes the deletion's record
+    write(source, {0: record("new", [1])})
+    pack(source)
+    update_mirror(source, target)
+    assert read_values(target) == {0: "new"}
+    assert query(target, "SELECT count(packed) FROM mirror") == [(1,)]
+
+
 def test_a_pack_during_a_run_causes_a_rebuild_that_keeps_views(source, target, monkeypatch):
     update_mirror(source, target)
     query(target, "CREATE VIEW mine AS SELECT * FROM objects")
