@@ -16,7 +16,7 @@ from raftstorage.proto.settings.upkeep import (
     REPORT_VARIABLE,
     TRUSTED_TIME_VARIABLE,
 )
-from raftstorage.proto.util.text import sanitize_text
+from raftstorage.proto.util.text import sanitize_text, shorten_text
 
 #: Minimum time between two progress reports.
 PROGRESS_INTERVAL_SECONDS = 1.0
@@ -81,7 +81,7 @@ class _Reporter:
 
     def _send(self, kind: str, text: str) -> None:
         if self._descriptor:
-            text = sanitize_text(text.replace("\n", "; "), MAX_REPORT_CHARS)
+            text = shorten_text(sanitize_text(text.replace("\n", "; "), 2 * MAX_REPORT_CHARS), MAX_REPORT_CHARS)
             try:
                 os.write(int(self._descriptor), f"{kind} {text}\n".encode())
             except BrokenPipeError:  # the node has died, and only Linux kills its jobs automatically

@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
+from raftstorage.node.diagnostics.backups import is_subscriber_overdue, is_usable_backup
 from raftstorage.node.diagnostics.installation import Adviser
 from raftstorage.node.diagnostics.problems import CORRUPTION_PAGE
+from raftstorage.node.diagnostics.refusals import list_databases
 from raftstorage.node.diagnostics.status import (
     MAX_LOCK_HOLD_SECONDS,
     NodeStatus,
+    cluster_time,
     describe_blocking_commit,
     describe_client,
     find_leader_reply,
@@ -17,7 +20,7 @@ from raftstorage.node.diagnostics.status import (
     list_voters,
 )
 from raftstorage.node.diagnostics.upkeep import list_upkeep_notices
-from raftstorage.proto.databases import is_default_name
+from raftstorage.proto.databases import DEFAULT_DATABASE, format_names, is_default_name
 from raftstorage.proto.util.text import format_count, format_duration, format_size
 
 #: A disk is low on space below this multiple of its reserve. Packs and the alert use the same limit.
@@ -33,6 +36,7 @@ def list_notices(statuses: Sequence[NodeStatus]) -> list[str]:
         *_describe_two_voters(statuses),
         *_describe_repairs(statuses),
         *_describe_blocking_commits(statuses),
+        *_describe_late_backups(statuses),
         *list_upkeep_notices(statuses),
     ]
 
@@ -55,6 +59,25 @@ def _describe_blocking_commits(statuses: Sequence[NodeStatus]) -> Iterator[str]:
                 f"{where}{describe_client(commit.client)} {describe_blocking_commit(commit)}. The wait ends "
                 "with that commit"
             )
+
+
+def _describe_late_backups(statuses: Sequence[NodeStatus]) -> Iterator[str]:
+    """Describe the backups that lack commits for much longer than usual, until a finding reports them."""
+    if (leader := find_leader_reply(statuses)) is None:
+        return
+    now, ages = cluster_time(leader), dict[str, float]()
+    for database in list_databases(leader):
+        for copy in database.copies:
+            lacks_commits = copy.tid < database.last_tid and not database.filled_to
+            is_late = 0 < copy.late_at < now and not is_subscriber_overdue(copy, now)
+            if lacks_commits and is_late and is_usable_backup(copy, database.last_tid):
+                ages[database.name or DEFAULT_DATABASE] = now - copy.complete
+    if ages:
+        yield (
+            f"a backup of {format_names(sorted(ages))} lacks the commits of the last "
+            f"{format_duration(max(ages.values()))}. Its job may be busy with older files, or may hang: "
+            "check its log"
+        )
 
 
 def _describe_repairs(statuses: Sequence[NodeStatus]) -> Iterator[str]:

@@ -111,7 +111,10 @@ class Event:
 
 @dataclass(frozen=True, slots=True)
 class Overview:
-    """All that a console displays. `commits` has a count per second, oldest first. `events` is newest first."""
+    """All that a console displays. `events` is newest first.
+
+    `commits` has a count per second, oldest first, or None for a second that no node has seen.
+    """
 
     health: Health
     title: str
@@ -120,7 +123,7 @@ class Overview:
     figures: list[Statistic]
     rows: list[Row]
     events: list[Event]
-    commits: list[int]
+    commits: list[int | None]
     #: The first characters of the cluster id. Empty if no node responds.
     cluster: str = ""
     columns: tuple[Column, ...] = COLUMNS
@@ -138,9 +141,7 @@ class Overview:
 def build_overview(statuses: Sequence[NodeStatus], now: float) -> Overview:
     """Build the overview from responses to StatusRequest(activity=True). `now` is the local Unix time."""
     leader, replies = find_leader_reply(statuses), list_replies(statuses)
-    # Use the longest series. Every node counts all commits since it started, but a node that had to catch up shows
-    # them as one burst.
-    commits = list(max((reply.activity.commits for reply in replies), key=len, default=()))
+    commits = _merge_commits(sorted(replies, key=lambda reply: reply is not leader))
     ids = {peer.address: peer.node_id for reply in replies for peer in reply.peers}
 
     def node_id(status: NodeStatus) -> int:
@@ -161,6 +162,17 @@ def build_overview(statuses: Sequence[NodeStatus], now: float) -> Overview:
         notices=list_notices(statuses),
         timeline=find_common_timeline(statuses),
     )
+
+
+def _merge_commits(replies: Sequence[pb.StatusReply]) -> list[int | None]:
+    """Return each second's count from the first of these nodes that knows it, or None if none does."""
+    merged: list[int | None] = [None] * max((len(reply.activity.commits) for reply in replies), default=0)
+    for reply in reversed(replies):
+        counts, unknown = reply.activity.commits, set(reply.activity.unknown_commits)
+        for position, count in enumerate(counts):
+            if position not in unknown:
+                merged[position - len(counts)] = count
+    return merged
 
 
 def format_jobs(statuses: Sequence[NodeStatus]) -> list[list[str]]:
@@ -200,9 +212,9 @@ def _format_quota(status: pb.DatabaseStatus) -> str:
 
 
 def _build_statistics(
-    replies: Sequence[pb.StatusReply], leader: pb.StatusReply | None, commits: Sequence[int]
+    replies: Sequence[pb.StatusReply], leader: pb.StatusReply | None, commits: Sequence[int | None]
 ) -> Iterator[Statistic]:
-    newest = commits[-RATE_WINDOW_SECONDS:]
+    newest = [count for count in commits[-RATE_WINDOW_SECONDS:] if count is not None]
     yield Statistic("commits", _format_rate(sum(newest) / len(newest)) if newest else NO_VALUE, "/s")
     yield Statistic("loads", _format_rate(sum(reply.activity.loads for reply in replies)), "/s")
     found = _latencies(leader).get(COMMIT) if leader is not None else None

@@ -35,6 +35,7 @@ class NodeStatus:
         age: Seconds since the node responded.
         is_pending: The first query is still in progress, so nothing is known about the node yet.
         given: The addresses or the `embedded:` directory by which the user named the cluster, if any.
+        has_exited: The node's host is reachable, but no process listens on the port.
     """
 
     address: str
@@ -45,15 +46,11 @@ class NodeStatus:
     age: float = 0.0
     is_pending: bool = False
     given: str = ""
+    has_exited: bool = False
 
     @property
     def name(self) -> str:
         return self.address or f"node {self.node_id}"
-
-    @property
-    def has_exited(self) -> bool:
-        """Whether the node's host is reachable, but no process listens on the port."""
-        return self.reply is None and not self.denied and "refused" in self.error
 
     def describe_failure(self, name: str = "") -> str:
         """Say why there is no response. `name` replaces the node's default name."""
@@ -124,6 +121,11 @@ def find_current_reply(statuses: Sequence[NodeStatus]) -> pb.StatusReply:
     return find_leader_reply(statuses) or latest
 
 
+def is_same_node(status: NodeStatus, peer: pb.PeerStatus) -> bool:
+    node_id = status.node_id if status.reply is None else status.reply.node_id
+    return node_id == peer.node_id if node_id else status.address == peer.address
+
+
 def is_voter(peer: pb.PeerStatus) -> bool:
     return peer.member_role in ("", "voter")
 
@@ -161,8 +163,8 @@ def has_quorum(statuses: Sequence[NodeStatus]) -> bool:
     view = (reply.cluster_id, reply.leader_id, reply.term)
     following = {each.node_id for each in replies if (each.cluster_id, each.leader_id, each.term) == view}
     # The other nodes may not have noticed yet that a process has exited.
-    exited = {status.address for status in statuses if status.has_exited}
-    running = {peer.node_id for peer in others if peer.connected and peer.address not in exited}
+    exited = {peer.node_id for peer in others for each in statuses if each.has_exited and is_same_node(each, peer)}
+    running = {peer.node_id for peer in others if peer.connected} - exited
     if leader is not None:  # a member that did not respond still counts if the leader is connected to it
         following |= running - {each.node_id for each in replies}
     elif reply.leader_id not in running:

@@ -15,7 +15,7 @@ from raftstorage.node.datadir.disk_space import SpaceLevel
 from raftstorage.node.diagnostics.overview import LOAD, SYNC
 from raftstorage.node.monitoring.metrics import FastHistogram, NodeMetrics, estimate_quantile
 from raftstorage.node.raft.membership import Member, MemberRole
-from raftstorage.node.raft.types import RoleChange
+from raftstorage.node.raft.types import Role, RoleChange
 from raftstorage.node.replica.state import DriverView
 from raftstorage.proto import admin_pb2 as pb
 from raftstorage.proto.storage_pb2 import PackState
@@ -31,6 +31,8 @@ RATE_WINDOW_SECONDS = 5
 LATENCY_WINDOW_SECONDS = 10
 #: With fewer log syncs than this in the window, the sync latency says nothing about the disk.
 MIN_SYNC_SAMPLES = 5
+#: A follower whose oldest entry has waited this long to be applied is behind the cluster.
+MAX_APPLY_SECONDS = 0.5
 #: A period without a leader is reported only after this long. A normal election is shorter.
 LEADERLESS_SECONDS = 3.0
 
@@ -74,6 +76,8 @@ class ActivityRecorder:
         self._wall_clock = wall_clock
         self._events: deque[pb.Happening] = deque(maxlen=MAX_EVENTS)
         self._commits = _RateHistory(lambda: driver.transactions)
+        self._known_seconds: deque[bool] = deque(maxlen=HISTORY_SECONDS)  # one for each count of `_commits`
+        self._was_current = False
         histogram, loads = metrics.latencies[LOAD]
         self._loads = _RateHistory(lambda: sum(histogram.bucket_counts(*loads)))
         self._latencies = [_LatencyWindow(name, spread, of) for name, (spread, of) in metrics.latencies.items()]
@@ -83,6 +87,7 @@ class ActivityRecorder:
         self._connected_peers: set[int] = set()
         self._lost_peers: set[int] = set()
         self._had_space = True
+        self._failing_jobs: set[str] = set()
         self._snapshots = self._snapshot_counts()
         self._leaderless_since: float | None = None  # wall clock time; None once reported
         driver.on_role.append(self._on_role_changed)
@@ -123,6 +128,7 @@ class ActivityRecorder:
             now=self._wall_clock(),
             happenings=self._events,
             commits=self._commits.seconds,
+            unknown_commits=[position for position, is_known in enumerate(self._known_seconds) if not is_known],
             loads=self._loads.rate(),
             latencies=filter(None, (each.summarize() for each in self._latencies)),
         )
@@ -132,12 +138,14 @@ class ActivityRecorder:
         elapsed = max(1, int(self._clock() - self._last_sample))
         self._last_sample += elapsed
         self._commits.sample(elapsed)
+        self._mark_known_seconds(elapsed)
         self._loads.sample(elapsed)
         for latency in self._latencies:
             latency.sample()
         self._check_members()
         self._check_connections()
         self._check_pack()
+        self._check_jobs()
         for event, count in self._snapshot_counts().items():
             if count > self._snapshots[event]:
                 self._record_event("snapshot", _SNAPSHOT_TEXTS[event])
@@ -151,6 +159,23 @@ class ActivityRecorder:
         if self._leaderless_since is not None and self._wall_clock() - self._leaderless_since > LEADERLESS_SECONDS:
             self._record_event("leader", "no leader", at=self._leaderless_since)
             self._leaderless_since = None
+
+    def _mark_known_seconds(self, elapsed: int) -> None:
+        """A count is the cluster's only if this node was up to date at the start and at the end of its second."""
+        driver = self._driver
+        is_applying = driver.uncommitted_seconds < MAX_APPLY_SECONDS or driver.role is Role.LEADER
+        is_current = elapsed == 1 and driver.has_leader_contact and is_applying
+        self._known_seconds.extend([is_current and self._was_current] * min(elapsed, HISTORY_SECONDS))
+        self._was_current = is_current
+
+    def _check_jobs(self) -> None:
+        jobs = pb.UpkeepState.FromString(self._driver.databases.catalog.upkeep).jobs
+        for job in jobs:
+            if job.failures and job.name not in self._failing_jobs:
+                self._record_event("job", f"the {job.name} job failed")
+            elif not job.failures and job.name in self._failing_jobs and job.last_success > job.last_failure:
+                self._record_event("job", f"the {job.name} job works again")
+        self._failing_jobs = {job.name for job in jobs if job.failures}
 
     def _record_event(self, kind: str, text: str, number: int = 0, at: float | None = None) -> None:
         self._events.append(

@@ -13,7 +13,7 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 
 from raftstorage.proto.settings.upkeep import MAX_REPORT_CHARS, NOTICE_REPORT, PARENT_VARIABLE, REPORT_VARIABLE
-from raftstorage.proto.util.text import format_duration, format_size, sanitize_text
+from raftstorage.proto.util.text import format_duration, format_size, sanitize_text, shorten_text
 
 log = logging.getLogger(__name__)
 
@@ -124,7 +124,7 @@ class JobProcess:
         log.log(self._output_level, "%s", line, extra={"job": self._name})
 
     def _log_warning(self, line: str) -> None:
-        self._last_warning = line.removeprefix("raftstorage: ")[:MAX_REPORT_CHARS]
+        self._last_warning = shorten_text(line.removeprefix("raftstorage: "), MAX_REPORT_CHARS)
         log.warning("%s", line, extra={"job": self._name})
 
     def enforce_limits(self, memory_bytes: int, silence_seconds: float) -> None:

@@ -43,6 +43,8 @@ MAX_CLOCK_SKEW_SECONDS = 600
 MAX_SMALL_LAG_SECONDS, SMALL_LAG_RATE = 5 * DAY_SECONDS, 8.0
 
 RUNNING = "running"
+#: The state of a continuous job that runs, but whose latest pass has failed.
+FAILING = "failing"
 
 
 class JobKind(NamedTuple):
@@ -210,6 +212,8 @@ class Schedule:
                 job.notice = job.notice if name in seen.running else ""
             if job.state == RUNNING or name in seen.separate:
                 job.next_run = 0
+            if job.state == RUNNING and job.failures and JOBS[name].is_continuous:
+                job.state = FAILING
         return self._keep_one_writer(wanted, seen) if seen.is_single_writer else wanted
 
     def _keep_one_writer(self, wanted: set[str], seen: Observation) -> set[str]:

@@ -114,6 +114,16 @@ def quote_argument(value: object) -> str:
     return "$'" + "".join(f"\\x{byte:02x}" for byte in text.encode(errors="surrogateescape")) + "'"
 
 
+def shorten_text(text: str, max_chars: int) -> str:
+    """Return `text`, or as many of its sentences as fit. If the first does not fit, cut it after a word."""
+    if len(text) <= max_chars:
+        return text
+    if sentences := text[: max_chars + 1].rpartition(". ")[0]:
+        return sentences
+    start = text[: max_chars - len(" ...") + 1]
+    return f"{start.rpartition(' ')[0] or start[:-1]} ..."
+
+
 def sanitize_text(text: str, max_chars: int = MAX_TEXT_CHARS) -> str:
     """Remove unprintable characters from `text` and truncate it, so that it is safe for a log or a terminal."""
     return "".join(each for each in text[: 4 * max_chars] if each.isprintable())[:max_chars].strip()

@@ -267,7 +267,9 @@ def _responds(node: SimNode) -> bool:
 
 def _query_status(node: SimNode) -> NodeStatus:
     if not _responds(node):
-        return NodeStatus(node.address, None, "timed out" if node.up else "connection refused")
+        return NodeStatus(
+            node.address, None, "timed out" if node.up else "connection refused", has_exited=not node.up
+        )
     sources = StatusSources(
         connected=node.is_peer_reachable,
         is_out_of_space=lambda: node.disk.level_for_writes() is not SpaceLevel.AMPLE,

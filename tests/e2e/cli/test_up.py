@@ -93,6 +93,9 @@ def test_up_reports_leaders_stops_and_restarts(disk_directory: Path, monkeypatch
             with served:
                 assert served.stdout is not None
                 read_until(served.stdout, "now follower")
+                if not tls:
+                    assert raftstorage("transfer-leader", f"--to={leader}", "--cluster", addresses)[0] == 0
+                    read_until(process.stdout, f"node {leader} leads")
                 served.kill()
 
             process.send_signal((signal.SIGTERM, signal.SIGINT)[count])

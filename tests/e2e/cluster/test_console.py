@@ -105,6 +105,9 @@ def test_page_updates_automatically_when_nodes_fail(
         assert browser.run("document.documentElement.scrollWidth") == 360, (
             "the page is wider than a phone's screen"
         )
+        long_error = {"jobs": [["backup", "failing", "never", "", "/folder" * 60]]}
+        label = "getComputedStyle(document.querySelector('#jobs td:last-child'), '::before').width"
+        assert float(browser.run(f"render({{...last, ...{json.dumps(long_error)}}}); {label}")[:-2]) > 40
         markup = "<img src=x onerror=alert(1)>"
         texts = {"title": markup, "findings": [{"text": markup, "advice": markup}]}
         tables = {"rows": [{"cells": [markup]}], "databases": [[markup]]}
@@ -135,21 +138,61 @@ def test_page_updates_automatically_when_nodes_fail(
             SECONDS,
         )
 
+        other_tab = browser.call("Target.createTarget", url="about:blank")["targetId"]
+        wait_for(lambda: browser.run("document.hidden"), "the tab to be hidden", SECONDS)
         cluster.kill(survivor)
         wait_for(
             lambda: browser.run("document.body.className") == "stale", "the page to be marked as stale", SECONDS
         )
+        assert browser.run("document.title").startswith(f"unknown: node {survivor + 1} is not responding")
+        browser.call("Target.closeTarget", targetId=other_tab)
         warning = browser.run("document.getElementById('stale').textContent")
         assert warning.startswith(f"Node {survivor + 1} is not responding. Showing its last state, from ")
         assert browser.run(TITLE) == f"unknown: node {survivor + 1} is not responding"
         axis = "drawChart({commits: Array(300).fill(1), events: []}); document.querySelector('#chart').textContent"
+        assert re.findall(r"([\d.]+) min", browser.run(axis)) == ["5", "2.5"]
+        browser.set_viewport(1000, 800)
         assert re.findall(r"([\d.]+) min", browser.run(axis)) == ["5", "4", "3", "2", "1"]
+        gap = (
+            "drawChart({commits: [1, 1, null, 1], events: []}); document.querySelector('.work').getAttribute('d')"
+        )
+        assert browser.run(gap).count("M") == 2
         cluster.start_all()
         wait_for(
             lambda: browser.run("document.body.className") == "",
             "the page to recover when the node restarts",
             SECONDS,
         )
+
+
+@pytest.mark.skipif(CHROMIUM is None, reason="chromium is not installed: tests/run installs it")
+def test_a_frozen_follower_shows_no_burst_of_commits(
+    shared_cluster: LocalCluster, wait_for: Callable[..., Any]
+) -> None:
+    cluster = shared_cluster
+    leader = cluster.leader(timeout=SECONDS)
+    follower = (leader + 1) % 3
+
+    def count_samples() -> int:
+        with urlopen(f"http://{cluster.metrics_address(leader)}/console.json") as response:
+            return len(json.load(response)["commits"])
+
+    def wait_for_samples(count: int) -> None:
+        wanted = count_samples() + count
+        wait_for(lambda: count_samples() >= wanted, "the samples", SECONDS)
+
+    with Browser() as browser, open_database(cluster.addresses) as db:
+        cluster.pause(follower)
+        for _ in range(4):
+            for number in range(5):
+                with db.transaction() as connection:
+                    connection.root["number"] = number
+            wait_for_samples(1)
+        cluster.resume(follower)
+        wait_for_samples(2)
+        browser.open(f"http://{cluster.metrics_address(follower)}/")
+        commits = wait_for(lambda: browser.run("last?.commits"), "the chart", SECONDS)
+    assert 0 < max(filter(None, commits)) < 15
 
 
 def test_top_follows_a_failover(shared_cluster: LocalCluster, wait_for: Callable[..., Any]) -> None:

@@ -32,7 +32,8 @@ def lose(statuses: list[NodeStatus], numbers: set[int], error: str = "DEADLINE_E
     for status in statuses:
         for peer in status.reply.peers:
             peer.connected = peer.node_id not in numbers
-    return [replace(each, reply=None, error=error) if each.reply.node_id in numbers else each for each in statuses]
+    lost = {"reply": None, "error": error, "has_exited": "refused" in error}
+    return [replace(each, **lost) if each.reply.node_id in numbers else each for each in statuses]
 
 
 @pytest.mark.parametrize(

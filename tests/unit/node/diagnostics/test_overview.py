@@ -4,9 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+import pytest
+from raftstorage.node.diagnostics.backups import find_late_time
 from raftstorage.node.diagnostics.overview import COLUMNS, Event, Overview, build_overview
 from raftstorage.node.diagnostics.status import NodeStatus
 from raftstorage.proto import admin_pb2 as pb
+from raftstorage.proto.storage_pb2 import Subscription
 from raftstorage.proto.util.text import format_duration
 
 NOW = 1_800_000_000.0  # 2027-01-15 08:00:00
@@ -54,6 +57,33 @@ def test_the_timeline_is_shown_only_if_the_nodes_agree() -> None:
     assert build_overview(statuses, NOW).timeline == ""
 
 
+def test_each_second_comes_from_a_node_that_was_up_to_date() -> None:
+    frozen, restarted_leader = make_status(2, commits=[5, 0, 0, 15, 6]), make_status(1, commits=[5, 5, 5])
+    frozen.reply.activity.unknown_commits.extend([1, 2, 3])
+    assert build_overview([frozen, restarted_leader], NOW).commits == [5, None, 5, 5, 5]
+
+
+@pytest.mark.parametrize(
+    ("saved", "fields", "is_late"),
+    [
+        (1, {}, True),
+        (2, {}, False),  # the database is idle
+        (1, {"is_first_run": True}, False),
+        (1, {"interval": 3600}, False),
+        (1, {"interval": 0}, False),
+        (1, {"complete": int(NOW - 70) * 1000}, False),  # the last report of an idle database
+    ],
+)
+def test_commits_that_stay_unsaved_for_much_longer_than_usual_are_a_notice(saved, fields, is_late) -> None:
+    backup = Subscription(**{"interval": 5, "complete": int(NOW - 100) * 1000} | fields)
+    leader = make_status(1)
+    leader.reply.clock = NOW
+    database = leader.reply.databases.add(name="1", last_tid=(2).to_bytes(8))
+    database.copies.add(tid=saved.to_bytes(8), complete=backup.complete / 1000, late_at=find_late_time(backup))
+    notices = build_overview([leader], NOW).notices
+    assert any("lacks the commits of the last 100 s" in each for each in notices) == bool(notices) == is_late
+
+
 def test_statistics_and_rows_of_a_healthy_cluster() -> None:
     seen = build_overview(
         [make_status(3), make_status(1, commits=[0, 0, 5, 5, 5, 5, 5]), make_status(2, commits=[9])], NOW
@@ -65,7 +95,7 @@ def test_statistics_and_rows_of_a_healthy_cluster() -> None:
         ("commit, median", "2.0", "ms"),
         ("commit, 99 %", "6.0", "ms"),
     ]
-    assert seen.commits == [0, 0, 5, 5, 5, 5, 5], "the longest series is used"
+    assert seen.commits == [0, 0, 5, 5, 5, 5, 5]
     assert [row.cells for row in seen.rows] == [
         ["1", "10.0.0.1:7441", "leader", "–", "–", "100", "1.5", "3.0", "2", "3.0", "90 s", "0.10.0"],  # noqa: RUF001
         ["2", "10.0.0.2:7441", "follower", "0.2", "1,234", "100", "1.5", "3.0", "2", "3.0", "90 s", "0.10.0"],
@@ -75,7 +105,7 @@ def test_statistics_and_rows_of_a_healthy_cluster() -> None:
 
 
 def test_surviving_nodes_report_the_loss_of_the_leader() -> None:
-    dead = NodeStatus("10.0.0.1:7441", None, "UNAVAILABLE: refused")
+    dead = NodeStatus("10.0.0.1:7441", None, "UNAVAILABLE: refused", has_exited=True)
     story = make_event(60, "node 1 leads, term 6", 6), make_event(5, "node 2 leads, term 7", 7)
     seen = build_overview([dead, make_status(2, story, leader=2), make_status(3, story, leader=2)], NOW)
     assert seen.title == "node 2 leads, term 7"
@@ -89,7 +119,7 @@ def test_surviving_nodes_report_the_loss_of_the_leader() -> None:
 
 
 def test_no_node_responds() -> None:
-    seen = build_overview([NodeStatus("a:1", None, "UNAVAILABLE: refused")], NOW)
+    seen = build_overview([NodeStatus("a:1", None, "UNAVAILABLE: refused", has_exited=True)], NOW)
     assert seen.title == "no leader"
     assert [row.cells[:3] for row in seen.rows] == [["?", "a:1", "no answer"]]
     assert seen.findings[0].grave

@@ -26,7 +26,7 @@ def node(
 
 
 def silent(number: int, error: str = TIMED_OUT) -> NodeStatus:
-    return NodeStatus(f"n{number}:1", None, error)
+    return NodeStatus(f"n{number}:1", None, error, has_exited=error == REFUSED)
 
 
 def hung(number: int, leader: int = 1) -> NodeStatus:

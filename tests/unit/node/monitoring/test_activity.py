@@ -12,6 +12,7 @@ from raftstorage.node.monitoring.activity import HISTORY_SECONDS, MAX_EVENTS, Ac
 from raftstorage.node.monitoring.metrics import NodeMetrics, estimate_quantile
 from raftstorage.node.raft.membership import Member, MemberRole, Membership
 from raftstorage.node.raft.types import Role, RoleChange
+from raftstorage.proto.admin_pb2 import UpkeepState
 from raftstorage.proto.storage_pb2 import PackState
 
 VOTERS = tuple(Member(node, address=f"n{node}:1") for node in (1, 2, 3))
@@ -31,6 +32,10 @@ class Harness:
             transactions=0,
             membership=Membership(VOTERS),
             membership_index=0,
+            role=Role.FOLLOWER,
+            has_leader_contact=True,
+            uncommitted_seconds=0.0,
+            databases=SimpleNamespace(catalog=SimpleNamespace(upkeep=b"")),
             on_role=[],
             on_installed=[],
         )
@@ -225,3 +230,28 @@ def test_the_sync_latency_is_the_median_of_enough_recent_syncs() -> None:
     for _ in range(20):
         world.advance()
     assert world.recorder.sync_seconds() == 0
+
+
+@pytest.mark.parametrize("fault", [{"has_leader_contact": False}, {"uncommitted_seconds": 2.0}, {}])
+def test_counts_are_unknown_from_a_fault_until_a_whole_second_without_one(fault) -> None:
+    """Without another fault, the process is stalled."""
+    world = Harness()
+    world.advance()
+    healthy = dict(vars(world.driver))
+    vars(world.driver).update(fault)
+    for seconds in [1, 1] if fault else [2]:
+        world.advance(seconds)
+    vars(world.driver).update(healthy)
+    world.advance()
+    world.advance()
+    activity = world.recorder.activity()
+    assert (len(activity.commits), activity.unknown_commits) == (6, [0, 2, 3, 4])
+
+
+def test_a_job_has_one_event_when_it_begins_to_fail_and_one_when_it_recovers() -> None:
+    world = Harness()
+    for failures in (0, 1, 2, 0, 0):
+        job = {"name": "backup", "failures": failures, "last_failure": 1, "last_success": 0 if failures else 2}
+        world.driver.databases.catalog.upkeep = UpkeepState(jobs=[job]).SerializeToString()
+        world.advance()
+    assert world.new_events() == ["job: the backup job failed", "job: the backup job works again"]

@@ -330,3 +330,12 @@ def test_without_conditional_put_nothing_prunes_beside_a_separate_backup(is_sing
     for _ in range(24):
         cluster.step(separate={"backup": cluster.now + HOUR}, is_single_writer=is_single_writer)
     assert bool(cluster.runs["prune"]) != is_single_writer
+
+
+def test_a_continuous_job_whose_passes_fail_is_failing_and_keeps_running():
+    cluster = MockCluster()
+    cluster.step()
+    for problem, state in [("no space", "failing"), ("", "running")]:
+        cluster.schedule.record_pass("backup", cluster.now, problem)
+        assert "backup" in cluster.schedule.plan(Observation(cluster.now, cluster.members, running=["backup"]))
+        assert cluster.schedule.state.jobs[0].state == state

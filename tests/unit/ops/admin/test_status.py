@@ -44,7 +44,7 @@ def node(
 
 
 def dead(node_id: int) -> NodeStatus:
-    return NodeStatus(ADDRESSES[node_id], None, "UNAVAILABLE: connection refused")
+    return NodeStatus(ADDRESSES[node_id], None, "UNAVAILABLE: connection refused", has_exited=True)
 
 
 @pytest.mark.parametrize(
@@ -489,7 +489,10 @@ def run_status(monkeypatch: pytest.MonkeyPatch) -> RunStatus:
                 self, timeout: float = 2.0, addresses: Sequence[str] | None = None, **how: bool
             ) -> list[NodeStatus]:
                 targets = self._addresses if addresses is None else addresses
-                return [NodeStatus(each, replies.get(each), "refused") for each in targets]
+                return [
+                    NodeStatus(each, replies.get(each), "refused", has_exited=each not in replies)
+                    for each in targets
+                ]
 
         monkeypatch.setattr(polling, "StatusClient", Client)
         result = CliRunner().invoke(app, ["status", "--json", *args])

@@ -100,6 +100,19 @@ def test_follow_reports_the_backup_as_missing_while_it_waits(job, monkeypatch):
     assert (seen, job.missing()) == ([job.name], [])
 
 
+def test_follow_ends_when_its_missing_backup_is_unsubscribed_and_then_starts_a_new_one(job, monkeypatch):
+    script_follow(monkeypatch, job.unmount, lambda: run_cli(0, "unsubscribe", job.name, "--cluster", job.address))
+    assert "removed and unsubscribed" in job.run(1, "--follow", "--require-existing")
+    assert not list_subscriptions(job.db.storage.cluster)
+    job.run(0, "--require-existing")
+    assert read_manifest(job.location).last == job.db.storage.lastTransaction()
+
+
+def test_a_recurring_backup_is_past_its_first_run_once_that_is_complete(job, tmp_path):
+    run_cli(0, "backup", tmp_path / "other", "--cluster", job.address, "--expect-every", "1h")
+    assert not any(each.is_first_run for each in list_subscriptions(job.db.storage.cluster) if each.interval)
+
+
 def test_follow_survives_an_unmount_in_the_middle_of_a_segment(job, monkeypatch):
     take = DirectoryStore.move_in
 

@@ -34,7 +34,7 @@ def frame(
         reply.activity.commits[:] = [0, 5, 10]
         reply.activity.happenings.add(at=1_799_999_995, kind="leader", text="[red]node 1 leads[/]")
         first = NodeStatus("10.0.0.1:7441", reply)
-        statuses = [first, NodeStatus("10.0.0.2:7441", None, "UNAVAILABLE: refused", node_id=2)]
+        statuses = [first, NodeStatus("10.0.0.2:7441", None, "UNAVAILABLE: refused", node_id=2, has_exited=True)]
         return [each for each in statuses if addresses is None or each.address in addresses]
 
     monkeypatch.setattr(StatusClient, "query", query_status)
