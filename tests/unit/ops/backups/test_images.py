@@ -114,6 +114,11 @@ def test_an_image_is_used_only_if_all_of_it_is_wanted(site, options, commit, rea
     site.check(int("shop" in options), restored["1"], at)
 
 
+def test_two_restores_of_one_image_give_a_named_database_other_ids(site):
+    (image, first), (_, second) = site.restore("--all"), site.restore("--all")
+    assert image["used"] and not first["shop"].identities & second["shop"].identities
+
+
 def test_two_restores_of_an_encrypted_image_of_one_marked_database_share_no_identity(tmp_path, key_file):
     """The mark's transaction has the time of the restore, so in the image it would precede the later commits."""
     with Site(tmp_path) as site:
