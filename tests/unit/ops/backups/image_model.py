@@ -115,7 +115,9 @@ class Site(ExitStack):
         storage = ClientStorage(node._address, blob_dir=blob_dir, **{"storage": name} if name != "1" else {})
         with closing(storage):
             cluster = storage.cluster
-            identities = {cluster.cluster_id, storage.new_oid(), *read_position(cluster).epoch_ids}
+            identities = {cluster.cluster_id, *read_position(cluster).epoch_ids}
+            if storage.lastTransaction() != Z64:  # a database that was always empty has issued no oid to skip
+                identities.add(storage.new_oid())
             transactions = [(t.tid, t.status, sorted((r.oid, r.data) for r in t)) for t in storage.iterator()]
             packed = max((tid for tid, status, _ in transactions if status == "p"), default=Z64)
             tids = [tid for tid, _, _ in transactions if tid >= packed]
