@@ -1,8 +1,9 @@
 """Keeps the blob uploads of a transaction that has lost a conflict, so that its retry need not repeat them.
 
 A retry that had to upload again would outlast its reservation, and lose to the next small commit every time. An
-upload is reused only for a file with the same SHA-256 digest, and by only one transaction. If the cluster has
-removed the upload meanwhile, the vote fails with NO_UPLOAD, and the transaction uploads the file after all.
+upload is reused only for a file with the same SHA-256 digest, and by only one transaction. The leader
+removes a kept upload if another write needs its quota. The vote then fails with NO_UPLOAD, and the transaction
+uploads the file after all.
 """
 
 from __future__ import annotations
@@ -17,6 +18,7 @@ from typing import NamedTuple
 from raftstorage.client.cluster import Cluster
 from raftstorage.client.cluster.calls.blobs import discard_uploads
 from raftstorage.client.storage.commit.reservations import current_contender
+from raftstorage.proto import SPARE_UPLOADS_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 
 #: How long uploads are kept. The retry first waits for its reservation, and then writes its blobs again.
@@ -58,6 +60,8 @@ class LostUploads:
             self._discard(contender)
             self._attempts[contender] = _LostAttempt(uploads, time.monotonic() + RETENTION_SECONDS)
             self._cluster.call_later(RETENTION_SECONDS + 1, self._discard_expired)
+            if self._cluster.limits.level >= SPARE_UPLOADS_LEVEL:
+                discard_uploads(self._cluster, [blob.upload_id for blob in kept], is_spare=True)
         return kept
 
     def take(self, paths: Mapping[bytes, Path]) -> dict[bytes, pb.Blob]:

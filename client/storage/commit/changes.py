@@ -8,7 +8,7 @@ from typing import Protocol
 from raftstorage.client.cluster.calls.filling import require_not_filling
 from raftstorage.client.routing.payload import Record, SpooledRecords
 from raftstorage.client.storage.blob_staging import PendingBlobs
-from raftstorage.client.storage.commit.exclusive import ExclusiveQueue
+from raftstorage.client.storage.commit.commit_queue import CommitQueue, Purpose
 from raftstorage.client.storage.commit.merging import ConflictMerger, MergingStorage, has_resolver
 from raftstorage.client.storage.commit.spools import SharedSpool, Spools
 from raftstorage.client.storage.errors import record_too_large, transaction_too_large, zodb_errors
@@ -50,7 +50,7 @@ class Changes:
     _is_large = False
     _merger: ConflictMerger | None = None  # created at the first conflict
 
-    def __init__(self, storage: Storage, explicit_tid: bytes, queue: ExclusiveQueue) -> None:
+    def __init__(self, storage: Storage, explicit_tid: bytes, queue: CommitQueue) -> None:
         self.storage = storage
         self.explicit_tid = explicit_tid
         self.records: MutableMapping[bytes, Record] = {}  # the changed objects, by oid
@@ -156,7 +156,7 @@ class Changes:
         # After a vote, another large transaction might be waiting for the vote's locks.
         if not (self._is_large or self.is_sent):
             self._is_large = True
-            self._queue.enter(self, self.storage.cluster)
+            self._queue.enter(self, Purpose.EXCLUSIVE, self.storage.cluster)
 
     # ---- sending -------------------------------------------------------------------------------------------
 
@@ -173,6 +173,21 @@ class Changes:
         """Return the serial on which each changed object is based, by oid. Restored records have none."""
         return {oid: self.records[oid].base_serial or Z64 for oid in self.records if oid not in self._restored}
 
+    @property
+    def is_spooled(self) -> bool:
+        """Whether the records are in a temporary file."""
+        return type(self.records) is not dict
+
+    def upload_blobs(self) -> None:
+        """Upload the blobs that a request cannot carry, and make the records refer to all blobs."""
+        if self.blobs is None:
+            return
+        with self.storage.cluster.timer.measure("blobs"):
+            uploaded = self.blobs.upload()
+        for oid, blob in uploaded.items():
+            if (record := self.records[oid]).blob is not blob:
+                self.records[oid] = record._replace(blob=blob)
+
     def prepare_request(self) -> dict[bytes, bytes]:
         """Upload the blobs that the request does not carry, and return the checks of the unchanged objects."""
         if self.blobs is not None:
@@ -180,11 +195,7 @@ class Changes:
             # never uploaded under a merge lock: a first vote that asks for that lock carries none.
             if self.is_sent:
                 self.blobs.stop_carrying()
-            with self.storage.cluster.timer.measure("blobs"):
-                uploaded = self.blobs.upload()
-            for oid, blob in uploaded.items():
-                if (record := self.records[oid]).blob is not blob:
-                    self.records[oid] = record._replace(blob=blob)
+            self.upload_blobs()
         self.is_sent = True
         if not self.checks:
             return {}
@@ -203,7 +214,7 @@ class Changes:
                 self.merged[record.oid] = None
             else:
                 self.records[record.oid] = record  # `_put` would discard the record's blob
-            if original is not None and type(self.records) is dict:  # spooled originals may not fit into memory
+            if original is not None and not self.is_spooled:  # spooled originals may not fit into memory
                 merger.originals[record.oid] = original
             del merger.open_conflicts[failure.oid]
 

@@ -8,7 +8,7 @@ from unittest import mock
 
 import pytest
 from raftstorage.client import ClientDisconnected, ClientStorage, errors
-from raftstorage.client.cluster import cluster as cluster_module
+from raftstorage.client.cluster.snapshots import barrier
 from raftstorage.client.cluster.streams import catch_up
 from raftstorage.proto import storage_pb2 as pb
 
@@ -21,7 +21,7 @@ X, Y = tid_of(1), tid_of(2)
 @pytest.fixture(autouse=True)
 def patient(monkeypatch):
     monkeypatch.setattr(catch_up, "CATCH_UP_TIMEOUT_SECONDS", 30.0)
-    monkeypatch.setattr(cluster_module, "YIELD_TIMEOUT_SECONDS", 60.0)
+    monkeypatch.setattr(barrier, "YIELD_TIMEOUT_SECONDS", 60.0)
 
 
 @pytest.fixture

@@ -22,7 +22,7 @@ from raftstorage.client.objects import transaction as changes
 from raftstorage.client.objects.history import undo
 from raftstorage.client.objects.indexes import replay
 from raftstorage.client.storage.commit import changes as changes_module
-from raftstorage.client.storage.commit import exclusive
+from raftstorage.client.storage.commit import commit_queue
 from raftstorage.node.transactions.uploads import UploadScheduler
 from raftstorage.proto import BLOB_CHUNK_BYTES
 from zc.zlibstorage import ZlibStorage
@@ -116,10 +116,10 @@ class Site(ExitStack):
         self._threads = self.enter_context(ThreadPoolExecutor(4))
         self.callback(self.gate.open)
         self._queued = threading.Semaphore(0)
-        wait = exclusive.Wakeup.wait
-        spy = type("Spy", (exclusive.Wakeup,), {"wait": lambda *args: (self._queued.release(), wait(*args))})
-        monkeypatch.setattr(exclusive, "Wakeup", spy)
-        monkeypatch.setattr(exclusive, "POLL_INTERVAL_SECONDS", SECONDS)
+        wait = commit_queue.Wakeup.wait
+        spy = type("Spy", (commit_queue.Wakeup,), {"wait": lambda *args: (self._queued.release(), wait(*args))})
+        monkeypatch.setattr(commit_queue, "Wakeup", spy)
+        monkeypatch.setattr(commit_queue, "POLL_INTERVAL_SECONDS", SECONDS)
         monkeypatch.setattr(changes_module, "MAX_PARALLEL_BYTES", LARGE_BYTES - 1)
 
     def open(self, api):
@@ -339,7 +339,7 @@ def test_a_save_waits_for_a_copy_which_it_would_make_too_old(site):
 
 @pytest.mark.parametrize("obstacle", ["no leader", "closed"])
 def test_a_queued_commit_fails_without_waiting_for_each_commit_ahead(site, monkeypatch, obstacle):
-    monkeypatch.setattr(exclusive, "POLL_INTERVAL_SECONDS", 0.01)
+    monkeypatch.setattr(commit_queue, "POLL_INTERVAL_SECONDS", 0.01)
     site.storage.tpc_begin(TransactionMetaData())
     waiting = site.queue(site.storage.tpc_begin, TransactionMetaData())
     if obstacle == "closed":
