@@ -12,6 +12,7 @@ from raftstorage.client.cluster.streams.replicas import Replicas
 from raftstorage.client.cluster.streams.runner import FlowRunner
 from raftstorage.client.errors import ClusterError, ClusterRolledBack, CommitOutcomeUnknown
 from raftstorage.client.routing import commits
+from raftstorage.client.routing.commits import ORDINARY, FirstAttempt
 from raftstorage.client.routing.leader import leader_flow
 from raftstorage.client.routing.payload import Body
 from raftstorage.client.routing.retry import Call, error_after_send, without_blobs
@@ -65,7 +66,7 @@ class CommitProtocol:
         voted_at: str = "",
         rollback_count: int | None = None,
         trace: str = "",
-        ticket: int = 0,
+        first: FirstAttempt = ORDINARY,
         space_timeout: float = math.inf,
     ) -> bytes:
         """Commit a transaction exactly once, and return its tid.
@@ -76,7 +77,7 @@ class CommitProtocol:
             voted_at: The address of the leader that holds the vote, or "" for a one-phase commit.
             rollback_count: The rollback count at which the transaction began.
             trace: The trace context to pass to the nodes.
-            ticket: See `Commit.ticket` in storage.proto.
+            first: What the first request of a one-phase commit says.
             space_timeout: Limits the wait for disk space. See `routing/space_wait.py`.
 
         Raises:
@@ -91,7 +92,7 @@ class CommitProtocol:
             rollback_count,
             trace,
             self._cluster.commit_timeout,
-            ticket,
+            first,
             space_timeout,
         )
 
@@ -103,7 +104,7 @@ class CommitProtocol:
         rollback_count: int | None,
         trace: str,
         timeout: float,
-        ticket: int = 0,
+        first: FirstAttempt = ORDINARY,
         space_timeout: float = math.inf,
     ) -> bytes:
         invalidations = self._cluster.invalidations
@@ -122,7 +123,7 @@ class CommitProtocol:
             timeout,
             trace,
             defers=defers,
-            ticket=ticket,
+            first=first,
             space_timeout=space_timeout,
         )
         try:
@@ -180,6 +181,10 @@ class CommitProtocol:
             leader = self._replicas.table.replicas.get(address)
             with self._cluster.invalidations.lock:
                 self._replicas.history.record_commit(transaction_id, committed, rollback_count, leader)
+        if committed.counters and (own := self._cluster.invalidations.held.get(transaction_id)) is not None:
+            own.counters = committed.counters
+            if committed.lock_wait_seconds:
+                self._cluster.timer.get_totals().add("locks", committed.lock_wait_seconds)
         self.contended_count += committed.wanted
         return committed.tid
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, MutableMapping
 from typing import Protocol
 
+import BTrees.Length
 from raftstorage.client.cluster.calls.filling import require_not_filling
 from raftstorage.client.routing.payload import Record, SpooledRecords
 from raftstorage.client.storage.blob_staging import PendingBlobs
@@ -15,13 +16,18 @@ from raftstorage.client.storage.errors import record_too_large, transaction_too_
 from raftstorage.client.storage.history.snapshot_reader import SnapshotReader
 from raftstorage.client.storage.history.undo import Undo
 from raftstorage.client.zodb import POSException
+from raftstorage.client.zodb.wrapping import is_original_method
+from raftstorage.proto import MAX_PART_BYTES, MAX_PART_OBJECTS
 from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.counters import COUNTER_PREFIX, MAX_COUNTERS
 from raftstorage.proto.tids import Z64
 
 #: A transaction that exceeds either limit spools its records to a temporary file.
 MAX_MEMORY_BYTES, MAX_MEMORY_RECORDS = 16 << 20, 50_000
 #: A transaction that exceeds this size, or MAX_MEMORY_RECORDS, waits for the large transactions of other threads.
 MAX_PARALLEL_BYTES = 4 << 20
+#: A leader merges no counter of a transaction in parts. This size leaves room for the overhead of the records.
+MAX_COUNTERS_TRANSACTION_BYTES = MAX_PART_BYTES * 3 // 4
 
 
 class Storage(MergingStorage, Protocol):
@@ -47,6 +53,8 @@ class Changes:
     size = 0  # of the records' data, in bytes
     undone_tid = b""  # see `Transaction.undone_tid` in storage.proto
     is_sent = False  # whether a request may have had these changes
+    #: The counters that a leader may have merged, with a result that this client does not know.
+    unknown_counters: frozenset[bytes] = frozenset()
     _is_large = False
     _merger: ConflictMerger | None = None  # created at the first conflict
 
@@ -217,6 +225,36 @@ class Changes:
             if original is not None and not self.is_spooled:  # spooled originals may not fit into memory
                 merger.originals[record.oid] = original
             del merger.open_conflicts[failure.oid]
+
+    def list_counters(self) -> list[bytes]:
+        """Return the oids of the existing `BTrees.Length` objects that a leader may merge as this client would."""
+        if self.size > MAX_COUNTERS_TRANSACTION_BYTES or len(self.records) + len(self.checks) > MAX_PART_OBJECTS:
+            return []
+        found = []
+        for oid, record in self.records.items():
+            is_excluded = record.base_serial <= Z64 or oid in self.checks or oid in self._undo_bases
+            if record.data.startswith(COUNTER_PREFIX) and not is_excluded:
+                found.append(oid)
+        if found and not is_original_method(BTrees.Length.Length, "_p_resolveConflict"):
+            return []
+        return found[:MAX_COUNTERS]
+
+    def offer_counters(self, oids: Iterable[bytes]) -> None:
+        """Record that a leader may merge these counters. Until it says otherwise, the caller must reload them."""
+        self.unknown_counters = self.unknown_counters.union(oids)
+
+    def record_counters(self, committed: Iterable[pb.NewRecord]) -> None:
+        """Record the data that the leader has committed for counters."""
+        for each in committed:
+            self.unknown_counters -= {each.oid}
+            if each.data != (record := self.records[each.oid]).data:
+                self.records[each.oid] = record._replace(data=each.data)
+                self.merged[each.oid] = None
+                self.storage.cluster.metrics.count_conflict("resolved")
+
+    def list_replaced(self) -> list[bytes]:
+        """Return the oids of the objects whose committed state may differ from what the caller has stored."""
+        return [*self.merged, *self.unknown_counters.difference(self.merged)]
 
     def give_up(self, conflict: pb.Failure) -> Exception:
         """Return the error for a conflict that keeps returning."""

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 
 from raftstorage.node.transactions.coordinator import Coordinator
+from raftstorage.node.transactions.parts import MAX_BLOBS_CHECKED_AT_VOTE
 from raftstorage.node.transactions.uploads import UploadScheduler
 from raftstorage.proto import storage_pb2 as pb
 
@@ -27,8 +28,12 @@ class SpareUploads:
         while len(self.ids) > MAX_SPARE_UPLOADS:
             del self.ids[next(iter(self.ids))]
 
-    def keep_named(self, records: Iterable[pb.NewRecord]) -> None:
+    def keep_named(self, records: Sequence[pb.NewRecord]) -> None:
         """Record that a vote or a commit needs the uploads of its `records`."""
+        if (
+            len(records) >= MAX_BLOBS_CHECKED_AT_VOTE
+        ):  # a large transaction lists no more, so it may name any upload
+            self.ids.clear()
         for record in records:
             self.ids.pop(record.blob.upload_id, None)
 
