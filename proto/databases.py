@@ -10,6 +10,8 @@ DEFAULT_DATABASE = "1"
 MAX_NAME_CHARS = 63
 #: The maximum number of databases that one transaction can change atomically.
 MAX_JOINT_PARTICIPANTS = 16
+#: The most other databases that one read barrier covers.
+MAX_BARRIER_DATABASES = 256
 #: The names that are reserved for the databases of `helm test` and of drills, which hold no application's data.
 CHECK_DATABASES = ("raftstorage-checks", "drill")
 #: A message names at most this many databases.

@@ -199,6 +199,11 @@ class Snapshot:
         """
         raise NotImplementedError
 
+    @property
+    def follows_cluster(self) -> bool:
+        """Whether a read barrier of the storage advances this snapshot."""
+        return False
+
     def sync_for_new_connection(self) -> None:
         """Let the next `advance` see the acknowledged commits, although no transaction begins."""
 
@@ -277,6 +282,10 @@ class _InvalidationSnapshot(Snapshot):
     def on_unknown_changes(self) -> None:
         with self._lock:
             self._changes = None
+
+    @property
+    def follows_cluster(self) -> bool:
+        return self.features.has_cluster
 
     def sync_for_new_connection(self) -> None:
         if self.features.has_cluster:

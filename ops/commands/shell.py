@@ -50,7 +50,7 @@ def shell(
     Uses IPython if it is installed. The working directory is added to the import path. If standard input is not a
     terminal, it is run as a script. Exits with status 1 if the script raises an exception.
     """
-    from raftstorage.client.zodb.corrections import opening_database
+    from raftstorage.client.zodb.barriers import without_barrier
 
     new_directory = None if read_only else _find_new_directory(addresses)
     if new_directory and not command and sys.stdin.isatty():
@@ -71,7 +71,7 @@ def shell(
                 "the copy cannot continue after a commit",
                 err=True,
             )
-        with opening_database():  # the shell also reads without a majority
+        with without_barrier():  # the shell also reads without a majority
             connection = db.connect()
         with connection:
             names = {"root": connection.root, "connection": connection, "db": db, "transaction": transaction}

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Sequence
 from functools import partial
 
 from raftstorage.client.cluster.call_runner import YIELD_TIMEOUT_SECONDS, CallRunner
@@ -17,6 +18,8 @@ from raftstorage.client.cluster.streams.direct import DirectStreamPool
 from raftstorage.client.cluster.streams.replicas import Replicas
 from raftstorage.client.errors import ClientDisconnected
 from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.databases import MAX_BARRIER_DATABASES
+from raftstorage.proto.transport.channels import SESSION_KEY
 
 
 class ReadBarrier:
@@ -44,8 +47,46 @@ class ReadBarrier:
         if self._catch_up.is_needed:  # only a response on the session stream ends the batching
             return b""
         rollback_count = self._cluster.invalidations.accepted_rollback_count
-        tid = self._direct.read_point(self._cluster.invalidations.latest, needs_primary=needs_primary)
+        tid = self._direct.read_point(self._cluster.invalidations.latest, needs_primary=needs_primary).last_tid
         return tid if rollback_count == self._cluster.invalidations.accepted_rollback_count else b""
+
+    def fetch_together(self, barriers: Sequence[ReadBarrier]) -> dict[object, bytes]:
+        """Like `read_point_direct`, but also for those other `barriers` whose databases have the same leader.
+
+        Returns the tid of each of them, and of this barrier. It is b"" if a barrier must send its own request,
+        for example because it has other credentials.
+        """
+        host_id, leader_id = self._cluster.host_id, self._replicas.table.leader_id
+        covered: dict[ReadBarrier, pb.OtherDatabase] = {}
+        for each in barriers:
+            if each is self or len(covered) >= MAX_BARRIER_DATABASES or each._cluster.host_id != host_id:
+                continue
+            if (described := each._describe_session(leader_id)) is not None:
+                covered[each] = described
+        if not covered or self._catch_up.is_needed:
+            return {self: b""}
+        rollback_counts = {each: each._cluster.invalidations.accepted_rollback_count for each in (self, *covered)}
+        known, needs_primary = self._cluster.invalidations.latest, self._context.has_other_site
+        started = time.perf_counter()
+        point = self._direct.read_point(known, needs_primary=needs_primary, others=list(covered.values()))
+        if not point.last_tid:
+            return {self: b""}
+        self._cluster.record_latency("read_barrier", started)
+        tids: dict[object, bytes] = dict.fromkeys(rollback_counts, b"")
+        # PROTOCOL-2: a node of 0.16.0 returns no `other_tids`.
+        for (each, count), tid in zip(rollback_counts.items(), [point.last_tid, *point.other_tids], strict=False):
+            if count == each._cluster.invalidations.accepted_rollback_count:
+                tids[each] = tid
+        return tids
+
+    def _describe_session(self, leader_id: int) -> pb.OtherDatabase | None:
+        """Return how another database's barrier names this client's session with the leader, or None."""
+        leader = self._replicas.table.leader()
+        endpoint = None if leader is None or leader.node_id != leader_id else leader.endpoint
+        if endpoint is None or self._catch_up.is_needed:
+            return None
+        known, needs_primary = self._cluster.invalidations.latest, self._context.has_other_site
+        return pb.OtherDatabase(session=endpoint.metadata[SESSION_KEY], known=known, needs_primary=needs_primary)
 
     def fetch_delayed_invalidations(self) -> bool:
         """Queue the invalidations that a node is holding back, if any. See `catch_up.py`.
@@ -66,16 +107,19 @@ class ReadBarrier:
         except (TimeoutError, ClientDisconnected):  # the event loop has stopped
             return False
 
-    def deliver_latest(self, timeout: float) -> bool:
+    def deliver_latest(self, timeout: float, fetched: bytes = b"") -> bool:
         """Deliver the invalidations of all commits acknowledged before this call, while a leader responds.
 
-        Returns False if no leader is elected in time; further calls then do not wait until there is one.
+        Returns False if no leader is elected in time; further calls then do not wait until there is one. `fetched`
+        is the result of `fetch_together`, if there is one.
 
         Raises:
             ClientDisconnected: A leader responds, but the invalidations did not arrive within `timeout` seconds.
         """
         started, deadline = time.perf_counter(), time.monotonic() + timeout
-        target = latest = self._latest_tid_query.fetch(self._cluster.host_id, self._cluster.wait_timeout)
+        target = latest = fetched or self._latest_tid_query.fetch(
+            self._cluster.host_id, self._cluster.wait_timeout
+        )
         while latest:
             try:
                 # A rollback of the cluster can lower the latest tid.
@@ -84,7 +128,8 @@ class ReadBarrier:
                 if self._cluster.is_closed or time.monotonic() >= deadline:
                     raise
             else:
-                self._cluster.record_latency("read_barrier", started)
+                if not fetched:
+                    self._cluster.record_latency("read_barrier", started)
                 return True
             latest = self._latest_tid_query.fetch(self._cluster.host_id, self._cluster.wait_timeout)
         now = time.perf_counter()
@@ -92,13 +137,14 @@ class ReadBarrier:
         self._cluster.publish_metrics_if_due(now)
         return False
 
-    def deliver_linearizable(self, timeout: float, *, spans_sites: bool) -> None:
+    def deliver_linearizable(self, timeout: float, fetched: bytes = b"", *, spans_sites: bool) -> None:
         """Like `deliver_latest`, but raise ClientDisconnected if no leader responds within `wait_timeout`.
 
         With `spans_sites`, a client that has two sites accepts only the leader of the primary site.
         """
         started, needs_primary = time.perf_counter(), spans_sites and self._context.has_other_site
-        if tid := self.read_point_direct(needs_primary=needs_primary):
+        tid = fetched
+        if not tid and (tid := self.read_point_direct(needs_primary=needs_primary)):
             self._cluster.record_latency("read_barrier", started)
         self._cluster.invalidations.wait_for(tid or self._cluster.read_point(needs_primary=needs_primary), timeout)
 

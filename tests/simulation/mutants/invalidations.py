@@ -7,7 +7,7 @@ from unittest import mock
 
 from raftstorage.node.service import invalidations
 from raftstorage.node.service.invalidations import InvalidationLog
-from raftstorage.node.service.reads.scheduler import ReadBarriers
+from raftstorage.node.service.reads.barriers import ReadBarriers
 from raftstorage.node.service.responses import Responder
 from raftstorage.node.service.session import ClientSession, LargeInvalidation
 from raftstorage.proto import storage_pb2 as pb

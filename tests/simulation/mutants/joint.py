@@ -13,7 +13,7 @@ from raftstorage.node.engine.engine import Engine
 from raftstorage.node.engine.joint import stage_joint_commit
 from raftstorage.node.engine.types import ApplyResult
 from raftstorage.node.raft.types import Entry
-from raftstorage.node.service.reads.scheduler import ReadBarriers
+from raftstorage.node.service.reads.barriers import ReadBarriers
 from raftstorage.node.transactions import joint
 from raftstorage.node.transactions.coordinator import Coordinator
 from raftstorage.node.transactions.pending import PendingTransaction

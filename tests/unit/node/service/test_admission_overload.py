@@ -14,6 +14,7 @@ from raftstorage.node.raft.types import Role
 from raftstorage.node.replica import admission
 from raftstorage.node.replica.admission import MAX_RETRY_MS, MIN_RETRY_MS, AdmissionLimits, Amount
 from raftstorage.node.service import storage
+from raftstorage.node.service.reads import barriers
 from raftstorage.node.service.reads import scheduler as reads
 from raftstorage.node.service.session import ClientSession
 from raftstorage.node.service.settings import ServiceSettings
@@ -327,7 +328,7 @@ async def test_reads_that_wait_are_bounded_by_number_and_bytes() -> None:
 def test_barriers_are_bounded(what: str) -> None:
     @run
     async def test() -> None:
-        with mock.patch.object(reads, what, 3):
+        with mock.patch.object(barriers, what, 3):
             async with world() as env:
                 gate = asyncio.Event()
                 env.driver.read_barrier = gate.wait  # type: ignore[assignment, method-assign]

@@ -1,0 +1,129 @@
+"""Read barriers: a node's last tid, once it is certain to include every acknowledged commit."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+
+from raftstorage.node.replica.admission import Amount
+from raftstorage.node.replica.budgets import Budget, Share
+from raftstorage.node.replica.database import DatabaseDriver
+from raftstorage.node.replica.driver import LeadershipLost
+from raftstorage.node.rpc.auth import Caller
+from raftstorage.node.service.database_names import readable_rows
+from raftstorage.node.service.invalidations import InvalidationLog
+from raftstorage.node.service.responses import Responder
+from raftstorage.node.service.session import ClientSession
+from raftstorage.node.transactions.errors import failure_event
+from raftstorage.proto import storage_pb2 as pb
+
+log = logging.getLogger(__name__)
+
+#: Maximum number of pending read barriers, in total and per session.
+MAX_BARRIERS = 10_000
+MAX_BARRIERS_PER_SESSION = 512
+#: Approximate memory used by one pending read barrier.
+BARRIER_BYTES = 4096
+
+
+class ReadBarriers:
+    """Handles ReadBarrier requests. Use it from the event loop.
+
+    A request that needs ReadIndex runs in its own task, and the number of such requests is limited. All databases
+    of a node are in one log, so a barrier that is valid for one of them is valid for all.
+
+    `sessions` has the sessions of all databases by name, each with the `ReadBarriers` of its database.
+    """
+
+    bound = Amount(MAX_BARRIERS, MAX_BARRIERS * BARRIER_BYTES)
+
+    def __init__(
+        self, driver: DatabaseDriver, invalidations: InvalidationLog, sessions: NamedSessions, budget: Budget
+    ) -> None:
+        self._invalidations = invalidations
+        self._sessions = sessions
+        self._driver = driver
+        self._usage = Share(budget)
+
+    def handle(self, request: pb.ReadBarrier, responder: Responder) -> None:
+        session = responder.session
+        if request.term_only:  # the client stays idle here, because the leader sends its invalidations
+            responder(self._report_term())
+            return
+        if request.witnesses and self._driver.node.can_read_with_witnesses(request.witnesses):
+            self._respond(responder, self._report_term())
+            return
+        if request.local or self._driver.node.can_read_with_witnesses(()):  # a sole voter needs no witness
+            self._respond(responder)
+            return
+        if self._usage.charged.items >= MAX_BARRIERS or len(session.tasks) >= MAX_BARRIERS_PER_SESSION:
+            counts = f"{len(session.tasks)} in this session, {self._usage.items} in total"
+            responder(failure_event(pb.BUSY, f"too many read barriers are pending: {counts}"))
+            return
+        self._usage.add(BARRIER_BYTES)
+        task = asyncio.create_task(self._wait(responder))
+        session.tasks.add(task)
+        task.add_done_callback(session.tasks.discard)
+        task.add_done_callback(lambda task: self._usage.remove(BARRIER_BYTES))
+
+    async def _wait(self, responder: Responder) -> None:
+        try:
+            await self._driver.read_barrier()
+        except LeadershipLost as error:
+            responder(failure_event(pb.NOT_LEADER, str(error)))
+        except TimeoutError:
+            responder(failure_event(pb.BUSY, "timed out waiting for the leader to confirm the read; try again"))
+        except Exception:
+            log.exception("a read barrier failed")
+            responder(failure_event(pb.INTERNAL, "internal error while handling this request; see the node's log"))
+        else:
+            self._respond(responder)
+
+    def _report_term(self) -> pb.Event:
+        """Return a ReadPoint with this node's term and leader, and its timeline: terms repeat after a rollback."""
+        node, event = self._driver.node, pb.Event()
+        event.read_point.node_id, leader = node.node_id, event.read_point.leader
+        leader.term, leader.node_id, leader.history = node.term, node.leader, node.committed_membership.history
+        return event
+
+    def _respond(self, responder: Responder, event: pb.Event | None = None) -> None:
+        """Respond with this node's last tid. The client then expects its invalidations without delay."""
+        if responder.request.needs_primary and not self._is_primary():
+            message = "this site is not the primary, and may lack commits. Promote a site, or reach the primary"
+            responder(failure_event(pb.BUSY, message))
+            return
+        responder.session.idle_messages, responder.session.defers_invalidations = 0, False
+        event = event or pb.Event()
+        read_point = event.read_point
+        read_point.last_tid = self._driver.engine.last_tid
+        if responder.request.with_position:
+            read_point.position.CopyFrom(self._driver.engine.epochs.position.to_message())
+            read_point.filled_to = self._driver.engine.filled_tid
+        if responder.request.all_databases:
+            databases = self._driver.databases
+            for row in readable_rows(databases.catalog, responder.session.caller):
+                read_point.databases[row.name] = databases.engines[row.number].last_tid
+        for other in responder.request.others:
+            read_point.other_tids.append(self._cover(other, responder.session.caller))
+        responder(event)
+
+    def _is_primary(self) -> bool:
+        role = self._driver.engine.site_role
+        return not (role.stopped or role.following)
+
+    def _cover(self, other: pb.OtherDatabase, caller: Caller) -> bytes:
+        """Return the last tid of another session's database, and send its invalidations. Else return b""."""
+        if other.session not in self._sessions:
+            return b""
+        session, barriers = self._sessions[other.session]
+        if session.caller != caller or not session.live or (other.needs_primary and not barriers._is_primary()):
+            return b""
+        session.idle_messages = 0
+        session.defers_invalidations = False
+        last_tid = barriers._driver.engine.last_tid
+        if last_tid > other.known:
+            barriers._invalidations.flush(session)
+        return last_tid
+
+
+NamedSessions = dict[str, tuple[ClientSession, ReadBarriers]]
