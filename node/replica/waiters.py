@@ -61,10 +61,13 @@ class ReadWaiters:
         self._requested[request] = waiters
         return request
 
-    def tick(self) -> None:
+    def retry_lost(self) -> None:
         """Queue lost reads to be requested again."""
         self.new.extend(self._lost)
         self._lost.clear()
+
+    def tick(self) -> None:
+        self.retry_lost()
         # Remove cancelled waiters, which would otherwise stay until their index is applied, possibly much later.
         if len(self.by_index) >= self._sweep_at:
             self.by_index = [item for item in self.by_index if not item[2].done()]
@@ -72,7 +75,7 @@ class ReadWaiters:
             self._sweep_at = max(SWEEP_THRESHOLD, 2 * len(self.by_index))
 
     def on_lost(self, requests: Sequence[int]) -> None:
-        """Queue requests that the Raft core dropped. They are retried next tick, when a leader may be known."""
+        """Queue requests that the Raft core dropped. They are retried once a leader is known, or next tick."""
         for request in requests:
             self._lost.extend(self._requested.pop(request, ()))
 
