@@ -20,6 +20,7 @@ from tests.simulation.blob_workload import CARRIED_SCENARIO
 from tests.simulation.campaign import Campaign
 from tests.simulation.contenders import RESERVATION_SCENARIO
 from tests.simulation.corruption.scenario import CORRUPTION_SCENARIO
+from tests.simulation.counters import COUNTER_SCENARIO
 from tests.simulation.crash_points import CRASH_POINTS, PACK_POINTS
 from tests.simulation.evidence import EVIDENCE_SCENARIO
 from tests.simulation.faults import KINDS, SCENARIOS
@@ -61,6 +62,7 @@ def main(
         GROWTH_SCENARIO,
         RESERVATION_SCENARIO,
         MERGE_SCENARIO,
+        COUNTER_SCENARIO,
         THREADS_SCENARIO,
     )
     kinds = sorted(
