@@ -141,9 +141,8 @@ class CounterScenario:
         except BaseException as error:
             queue.release(key)
             reason = error.failure.reason if isinstance(error, Refused) else None
-            if (
-                reason not in NO_EFFECT_REASONS | {pb.CONFLICT} or self._rng.random() < 0.6
-            ):  # the vote may fail too
+            # The vote may fail too.
+            if reason not in NO_EFFECT_REASONS | {pb.CONFLICT} or self._rng.random() < 0.6:
                 raise
             self._world.counts["commits that voted instead"] += 1
             work.offer_counters(None)

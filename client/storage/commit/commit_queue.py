@@ -10,7 +10,7 @@ import enum
 import math
 import time
 from collections.abc import Set
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 
 from raftstorage.client.cluster import Cluster
 from raftstorage.client.cluster.wakeup import Wakeup
@@ -27,7 +27,8 @@ class Purpose(enum.Enum):
     """Why a commit is in the queue. Only entries with the same purpose block each other."""
 
     EXCLUSIVE = "it must run alone, or is too large to run beside another large commit"
-    CLAIM = "it is uploading or recomputing, and a change of its objects would make it lose"
+    RECOMPUTATION = "it is recomputing indexes, which another writer of these indexes would outdate"
+    CLAIM = "it is uploading, and a change of its objects would make it lose"
     UPLOAD = "it needs a share of the session's window for blobs"
     BULK = "the leader would hold all its data while it waits for a lock"
 
@@ -42,8 +43,8 @@ class _Entry:
     purpose: Purpose
     claimed: Set[bytes] | None
     needed: Set[bytes] | None
+    wakeup: Wakeup
     is_waiting: bool = True
-    wakeup: Wakeup = field(default_factory=Wakeup)
 
     def waits_for(self, earlier: _Entry) -> bool:
         if earlier.purpose is not self.purpose:
@@ -95,7 +96,7 @@ class CommitQueue:
         key = commit, purpose
         if (earlier := self.entries.get(key)) is not None and earlier.claimed and claimed is not None:
             claimed = earlier.claimed | claimed
-        entry = self.entries[key] = _Entry(purpose, claimed, needed)
+        entry = self.entries[key] = _Entry(purpose, claimed, needed, Wakeup())
         deadline = time.monotonic() + cluster.wait_timeout if purpose is Purpose.CLAIM else math.inf
         leaderless_since = math.inf
         while key in self.entries and entry.is_blocked(entries := list(self.entries.copy().values())):

@@ -7,9 +7,9 @@ These run one at a time (EXCLUSIVE):
   block, so the caller may keep the state of only one commit.
 - A transaction that has grown large, so that the memory and the temporary files of many threads do not add up.
 
-A slow commit claims the objects whose change would make it lose (CLAIM): during an upload, and while `open`
-recomputes indexes after a conflict. Otherwise the quick commits of other threads would overtake it every time. A
-commit that waits for a claim has none of its own, so it holds nobody up.
+A slow commit claims the objects whose change would make it lose: during an upload (CLAIM), and while `open`
+recomputes indexes after a conflict (RECOMPUTATION). Otherwise the quick commits of other threads would overtake it
+every time. A commit that waits for a claim has none of its own, so it holds nobody up.
 
 Uploads share the session's window (UPLOAD). Commits with much data wait here for each other's objects (BULK),
 because the leader would refuse some of them, and they would be sent again and again.
@@ -17,6 +17,7 @@ because the leader would refuse some of them, and they would be sent again and a
 
 from __future__ import annotations
 
+from collections.abc import Set
 from typing import Any
 
 from raftstorage.client.storage.commit.changes import Changes
@@ -52,9 +53,10 @@ def allows_parallel_commits(storage: object, registered: Any) -> bool:
 def wait_before_request(queue: CommitQueue, changes: Changes) -> None:
     """Wait for other threads, and upload large blobs. Leave the queue once the leader has responded."""
     cluster = changes.storage.cluster
-    if queue.entries and (changes, Purpose.CLAIM) not in queue.entries:
-        queue.enter(changes, Purpose.CLAIM, cluster, claimed=_NO_OBJECTS, needed=set(changes.records))
-        queue.leave(changes, Purpose.CLAIM)
+    if queue.entries and (changes, Purpose.RECOMPUTATION) not in queue.entries:
+        # A writer of an index checks the nodes above its bucket, which the recomputation may have yet to reach.
+        _wait_for_claims(queue, changes, Purpose.RECOMPUTATION, changes.list_oids())
+        _wait_for_claims(queue, changes, Purpose.CLAIM, set(changes.records))
     if changes.blobs and not changes.is_sent and changes.blobs.measure_bytes() > BLOB_CHUNK_BYTES:
         queue.enter(changes, Purpose.CLAIM, cluster, claimed=_list_unmergeable(changes), needed=_NO_OBJECTS)
         queue.enter(changes, Purpose.UPLOAD, cluster)
@@ -63,6 +65,11 @@ def wait_before_request(queue: CommitQueue, changes: Changes) -> None:
     # A recomputation does not queue again, because the commits ahead would outdate it.
     if changes.size > MIN_BULK_BYTES and not (changes.is_sent or changes.is_spooled):
         queue.enter(changes, Purpose.BULK, cluster, claimed=set(changes.records), needed=changes.list_oids())
+
+
+def _wait_for_claims(queue: CommitQueue, changes: Changes, purpose: Purpose, needed: Set[bytes]) -> None:
+    queue.enter(changes, purpose, changes.storage.cluster, claimed=_NO_OBJECTS, needed=needed)
+    queue.leave(changes, purpose)
 
 
 def _list_unmergeable(changes: Changes) -> set[bytes]:

@@ -30,9 +30,8 @@ class SpareUploads:
 
     def keep_named(self, records: Sequence[pb.NewRecord]) -> None:
         """Record that a vote or a commit needs the uploads of its `records`."""
-        if (
-            len(records) >= MAX_BLOBS_CHECKED_AT_VOTE
-        ):  # a large transaction lists no more, so it may name any upload
+        # A large transaction lists no more, so it may name any upload.
+        if len(records) >= MAX_BLOBS_CHECKED_AT_VOTE:
             self.ids.clear()
         for record in records:
             self.ids.pop(record.blob.upload_id, None)

@@ -121,6 +121,20 @@ def test_a_kept_upload_yields_its_quota_to_another_thread(shared_nodes, tmp_path
             site.save([FIRST])
 
 
+def test_a_kept_upload_yields_its_quota_to_another_client(shared_nodes, tmp_path):
+    shared_nodes.wait_for_features()
+    catalog = Catalog([shared_nodes.addresses])
+    catalog.create(["tight"])
+    catalog.set_quota("tight", SIZE * 3 // 2)
+    loser, other = (Site(shared_nodes, ZODB.DB, tmp_path / name, "tight") for name in "ab")
+    with closing(loser.db), closing(other.db):
+        loser.save([FIRST], loses=True)
+        loser.db.storage.cluster.read_point()  # follows the loser's notice on the same stream
+        other.save([SECOND])
+        with pytest.raises(QuotaExceeded):
+            loser.save([FIRST])
+
+
 def test_files_that_differ_after_the_first_read_are_not_equal(site, monkeypatch):
     monkeypatch.setattr(lost_uploads, "HASH_READ_BYTES", SIZE - 1)
     site.save([FIRST], loses=True)

@@ -426,7 +426,7 @@ def test_conflict_on_a_direct_stream_waits_for_the_invalidation(
     seen: list[bytes] = []
 
     def vote() -> None:
-        storage.cluster.call_leader(Call("vote", pb.Vote(transaction_id=b"1" * 16)))
+        storage.cluster.commits.vote(Call("vote", pb.Vote(transaction_id=b"1" * 16)))
         seen.append(feed.last)
 
     voting = threading.Thread(target=vote)

@@ -12,6 +12,7 @@ from contextlib import ExitStack, closing, contextmanager
 
 import pytest
 import ZODB
+from BTrees.Length import Length
 from persistent import Persistent
 from persistent.mapping import PersistentMapping
 from raftstorage.client import ClientDisconnected, ClientStorage
@@ -30,6 +31,7 @@ from ZODB.blob import Blob
 from ZODB.Connection import TransactionMetaData
 from ZODB.DemoStorage import DemoStorage
 from ZODB.MappingStorage import MappingStorage
+from ZODB.POSException import ConflictError
 from ZODB.tests.hexstorage import HexStorage
 from ZODB.tests.MinPO import MinPO
 from ZODB.tests.StorageTestBase import zodb_pickle
@@ -181,10 +183,8 @@ def test_a_save_passes_a_commit_that_waits_for_a_slow_resource(site, api, rng):
         assert site.read("a") == value
 
 
-@pytest.mark.parametrize("api", PARALLEL_APIS)
-def test_a_save_passes_an_upload(site, api, monkeypatch, shared_nodes):
-    """The node withholds its responses to the chunks, as if the link were slow."""
-    site.open(PARALLEL_APIS[api])
+def withhold_chunks(site, monkeypatch, nodes):
+    """Make the node withhold its responses to the chunks, as if the link were slow. Return what resumes them."""
     withheld, add_chunk = [], UploadScheduler.add_chunk
 
     def withhold(*arguments):
@@ -197,9 +197,51 @@ def test_a_save_passes_an_upload(site, api, monkeypatch, shared_nodes):
             add_chunk(*arguments)
 
     monkeypatch.setattr(UploadScheduler, "add_chunk", withhold)
+    return lambda: nodes.call(resume)
+
+
+@pytest.mark.parametrize("api", PARALLEL_APIS)
+def test_a_save_passes_an_upload(site, api, monkeypatch, shared_nodes):
+    site.open(PARALLEL_APIS[api])
+    resume = withhold_chunks(site, monkeypatch, shared_nodes)
     with site.stopped(site.save, "a", Blob(bytes(3 * BLOB_CHUNK_BYTES))):
         site.finish(site.save, "b", Blob(b"small"))
-        site.gate.open = lambda: shared_nodes.call(resume)
+        site.gate.open = resume
+
+
+@pytest.mark.parametrize("api", PARALLEL_APIS)
+def test_only_a_save_that_would_make_an_upload_lose_waits_and_it_holds_nobody_up(
+    site, api, monkeypatch, shared_nodes
+):
+    def change(*keys, blob=None, counts=False):
+        with site.db.transaction() as connection:
+            root = connection.root()
+            for key in keys:
+                root[key]["value"] = blob or keys
+            if counts:
+                root["size"].change(1)
+
+    site.open(PARALLEL_APIS[api])
+    with site.db.transaction() as connection:
+        connection.root()["size"] = Length()
+    resume = withhold_chunks(site, monkeypatch, shared_nodes)
+    with site.stopped(lambda: change("a", blob=Blob(bytes(3 * BLOB_CHUNK_BYTES)), counts=True)):
+        waiting = site.queue(change, "a", "b")
+        site.finish(lambda: change("b", counts=True))
+        site.gate.open = resume
+    assert isinstance(waiting.exception(SECONDS), ConflictError)
+    assert isinstance(site.read("a"), Blob) and site.read("b") == ("b",)
+
+
+def test_a_save_goes_ahead_of_an_upload_after_its_timeout(site, monkeypatch, shared_nodes):
+    site.open(ZODB.DB)
+    resume = withhold_chunks(site, monkeypatch, shared_nodes)
+    with pytest.raises(ConflictError), site.stopped(site.save, "a", Blob(bytes(3 * BLOB_CHUNK_BYTES))):
+        with monkeypatch.context() as patch:
+            patch.setattr(site.storage.cluster, "wait_timeout", 0.2)
+            site.finish(site.save, "a", "quick")
+        site.gate.open = resume
+    assert site.read("a") == "quick"
 
 
 @pytest.mark.parametrize("api", PARALLEL_APIS)

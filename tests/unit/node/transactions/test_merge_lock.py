@@ -115,15 +115,15 @@ def test_a_merge_lock_ends(leader, ending):
     assert leader.coordinator.is_idle
 
 
-def test_a_merge_lock_ends_if_its_waiters_leave_no_memory_for_the_next_vote():
+def test_the_waiters_for_a_merge_lock_cannot_crowd_out_its_holder():
     leader = Leader(limits=CoordinatorLimits(max_pending_bytes=100_000))
     large = leader.current(1)
     large.records[0].data = bytes(20_000)
     leader.ask(A, change(1))
     rivals = [leader.vote(bytes([number]) * 16, deepcopy(large)) for number in range(5)]
     assert [state(rivals[0]), state(rivals[-1])] == ["waiting", "BUSY"]
-    assert state(leader.ask(A, large)) == "BUSY"
-    assert state(rivals[0]) == "accepted"
+    assert state(leader.ask(A, large)) == "accepted"
+    assert state(rivals[0]) == "waiting"
 
 
 def test_further_conflicts_do_not_renew_a_merge_lock(leader):
