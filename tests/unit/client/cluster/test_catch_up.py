@@ -8,7 +8,7 @@ from unittest import mock
 
 import pytest
 from raftstorage.client import ClientDisconnected, ClientStorage, errors
-from raftstorage.client.cluster.snapshots import barrier
+from raftstorage.client.cluster import barrier
 from raftstorage.client.cluster.streams import catch_up
 from raftstorage.proto import storage_pb2 as pb
 
