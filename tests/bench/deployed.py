@@ -5,6 +5,7 @@
 Requires Linux, a C compiler and PostgreSQL. --pgjsonb is the interpreter of an environment with zodb-pgjsonb,
 which is skipped otherwise. --baseline is that of another release, whose nodes and clients are then measured too.
 --system and --work select columns and rows by name. --output saves the rates of all rounds as JSON.
+With --databases, each client also mounts further databases.
 
 RaftStorage has TLS, "latest" consistency and an encrypted backup to a mock bucket. Every link has the given
 round-trip time, including those between servers, and every sync of a server takes --sync-ms longer.
@@ -56,6 +57,17 @@ def measure_requests_after_commits(clients: Sequence[Program], seconds: float) -
     return harmonic_mean(rates)
 
 
+def measure_loads_beside_writers(clients: Sequence[Program], seconds: float) -> float:
+    reader, *writers = clients
+    call([reader], "reopen")
+    for writer in writers:
+        writer.write_line(json.dumps(["measure_commits", 2 * seconds, 1]))
+    (rate,) = call([reader], "measure_chain", seconds)
+    for writer in writers:
+        writer.read_line()
+    return rate
+
+
 class Work(NamedTuple):
     """A row of the table. Its turns last `length` times --seconds."""
 
@@ -69,12 +81,14 @@ DEFAULT_WORK = {
     "Warm request beside a computing thread": Work(sum_rates("measure_contended_requests")),
     "Request after another process's commit": Work(measure_requests_after_commits, processes=2),
     "Cold load": Work(sum_rates("measure_cold_loads")),
+    "Cold load beside 4 writers": Work(measure_loads_beside_writers, processes=5, length=2),
     "Commit of 1 object": Work(sum_rates("measure_commits", 1)),
     "Commit of 1 object, 4 threads": Work(sum_rates("measure_commits", 1, 4), length=2),
     "Commit of 1 object, 8 threads": Work(sum_rates("measure_commits", 1, 8), length=3),
     "Commit of 1 object, 16 threads": Work(sum_rates("measure_commits", 1, 16), length=4),
     "Commit with a shared counter, 8 threads": Work(sum_rates("measure_commits", 1, 8, True), length=3),
     "Commit of 1 object, 8 processes": Work(sum_rates("measure_commits", 1), processes=8, length=2),
+    "Commit with a shared counter, 8 processes": Work(sum_rates("measure_commits", 1, 1, True), 8, length=2),
     "Commit of 100 objects": Work(sum_rates("measure_commits", 100)),
     "Upload of 50 kB": Work(sum_rates("measure_uploads", 50_000, 20)),
     "Download of 50 kB": Work(sum_rates("measure_downloads", 50_000, 20)),
@@ -90,7 +104,8 @@ class System:
     def __init__(self, testbed: Testbed, name: str, python: str) -> None:
         section = testbed.start_system(name, **({"python": python} if name in RAFTSTORAGE_SYSTEMS else {}))
         program = Path(deployed_client.__file__)
-        self._start_client = partial(Program, program, section, testbed.create_directory(), python=python)
+        start = partial(Program, program, section, testbed.create_directory(), python=python)
+        self._start_client = lambda number: start(number, testbed.databases)
         self._first = testbed.stack.enter_context(self._start_client(0))
         call([self._first], "populate")
 
@@ -128,6 +143,7 @@ def main(
     pgjsonb: Path | None = None,
     round_trip_ms: float = 1,
     sync_ms: float = 2,
+    databases: int = 1,
     rounds: int = 5,
     seconds: float = 0.2,
     output: Path | None = None,
@@ -136,7 +152,7 @@ def main(
         if unknown := set(chosen or ()) - set(known):
             raise typer.BadParameter(f"unknown names {sorted(unknown)}; choose from {list(known)}")
     with ExitStack() as stack:
-        testbed, systems, results = Testbed(stack, round_trip_ms, sync_ms), {}, {}
+        testbed, systems, results = Testbed(stack, round_trip_ms, sync_ms, databases), {}, {}
         for name in system or [name for name in SYSTEMS if pgjsonb or name != PGJSONB]:
             python = str(pgjsonb.absolute()) if pgjsonb and name == PGJSONB else sys.executable
             systems[name] = System(testbed, name, python)

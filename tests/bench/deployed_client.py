@@ -1,4 +1,4 @@
-"""A client process of `deployed.py`: `deployed_client.py ZCONFIG_SECTION DIRECTORY NUMBER`.
+"""A client process of `deployed.py`: `deployed_client.py ZCONFIG_SECTION DIRECTORY NUMBER DATABASES`.
 
 Each line of input is a JSON list with a method of `Client` and its arguments, and is answered with the result.
 This file imports nothing from the repository, so that it runs in the environment of any release or storage.
@@ -16,6 +16,7 @@ import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing, contextmanager
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -26,6 +27,8 @@ from ZODB.blob import Blob
 
 #: The placeholder for the blob directory in a ZConfig section.
 BLOB_DIR = "@BLOB_DIR@"
+#: The placeholder for a mounted database's name. A system without it mounts its only database several times.
+MOUNT = "@MOUNT@"
 MAX_WRITERS = 16
 #: Cold loads follow a chain through a random sample of many objects, so that read-ahead cannot predict them.
 CHAIN_LINKS, CHAIN_CANDIDATES = 150, 3000
@@ -33,8 +36,13 @@ CHAIN_LINKS, CHAIN_CANDIDATES = 150, 3000
 WARM_UP_REQUESTS = 10
 
 
-def open_storage(section: str, directory: str | Path) -> Any:
+def list_mounts(databases: int) -> list[str]:
+    return [f"site{number}" for number in range(1, databases)]
+
+
+def open_storage(section: str, directory: str | Path, mount: str = "") -> Any:
     """Open the storage of a ZConfig section, with an empty blob cache under `directory`."""
+    section = section.replace(MOUNT, mount and f"/{mount}")
     return ZODB.config.storageFromString(section.replace(BLOB_DIR, tempfile.mkdtemp(dir=directory)))
 
 
@@ -54,16 +62,27 @@ def measure_rate(work: Callable[[], object], seconds: float, max_calls: int = sy
 class Client:
     """The workloads. Each `measure_` method runs for about `seconds`, and returns the operations per second."""
 
-    def __init__(self, section: str, directory: str, number: int) -> None:
-        self._open = lambda: ZODB.DB(open_storage(section, directory), cache_size=50_000, pool_size=MAX_WRITERS)
+    def __init__(self, section: str, directory: str, number: int, databases: int) -> None:
+        self._open_storage = partial(open_storage, section, directory)
+        self._mounts = list_mounts(databases)
         self._db, self._number = self._open(), number
 
+    def _open(self) -> Any:
+        """Return the main database. Its pooled connection has visited the mounted ones, as Zope's has."""
+        db = ZODB.DB(self._open_storage(), cache_size=50_000, pool_size=MAX_WRITERS)
+        for name in self._mounts:
+            ZODB.DB(self._open_storage(name), databases=db.databases, database_name=name)
+            with db.transaction() as connection:
+                connection.get_connection(name).root()
+        return db
+
     def close(self) -> None:
-        self._db.close()
+        for db in list(self._db.databases.values()):
+            db.close()
 
     def reopen(self, requests: int = WARM_UP_REQUESTS) -> None:
         """Open the database again, with empty caches, and make some requests."""
-        self._db.close()
+        self.close()
         self._db = self._open()
         for _ in range(requests):
             self._read_page()
@@ -124,6 +143,9 @@ class Client:
 
     def measure_cold_loads(self, seconds: float) -> float:
         self.reopen()
+        return self.measure_chain(seconds)
+
+    def measure_chain(self, seconds: float) -> float:
         with self._request() as root:
             links = [root["chain"]]
             return measure_rate(lambda: links.append(links[-1]["next"]), seconds, CHAIN_LINKS)
@@ -178,8 +200,8 @@ class Client:
         return measure_rate(download, seconds, max_files)
 
 
-def main(section: str, directory: str, number: str) -> None:
-    with closing(Client(section, directory, int(number))) as client:
+def main(section: str, directory: str, number: str, databases: str) -> None:
+    with closing(Client(section, directory, int(number), int(databases))) as client:
         for method, *arguments in map(json.loads, sys.stdin):
             print(json.dumps(getattr(client, method)(*arguments)), flush=True)
 

@@ -24,7 +24,7 @@ from raftstorage.ops.bench.zeo import zeo_server
 from raftstorage.ops.certificates.authority import local_certificates
 
 from tests.bench.delay import calibrate, delayed, delayed_cluster, delayed_postgresql, measure_round_trip
-from tests.bench.deployed_client import BLOB_DIR, MAX_WRITERS
+from tests.bench.deployed_client import BLOB_DIR, MAX_WRITERS, MOUNT, list_mounts
 from tests.bench.harness import cpu_seconds
 from tests.support.mock_bucket import Bucket, serve_bucket
 from tests.support.polling import wait_for
@@ -37,8 +37,9 @@ IDLE_CPU_SHARE, IDLE_INTERVAL_SECONDS = 0.1, 0.02
 class Testbed:
     """The delays, the certificates and the mock bucket that all systems share. `stack` stops the servers."""
 
-    def __init__(self, stack: ExitStack, round_trip_ms: float, sync_ms: float) -> None:
+    def __init__(self, stack: ExitStack, round_trip_ms: float, sync_ms: float, databases: int = 1) -> None:
         self.stack = stack
+        self.databases = databases
         self.delay = calibrate(round_trip_ms / 1000) if round_trip_ms else 0.0
         self.node_pids: list[int] = []
         self.postgresql_dsns: list[str] = []
@@ -100,11 +101,14 @@ def start_raftstorage(testbed: Testbed, nodes: int, python: str = sys.executable
         delayed_cluster(testbed.delay, nodes, python, tls=testbed.certificates.node, options=options)
     )
     wait_for(lambda: any(prefix in key for key in list(testbed.bucket.files)), "the backup", 120)
+    if mounts := list_mounts(testbed.databases):
+        create = [python, "-m", "raftstorage.ops.cli", "database", "create", "--cluster", cluster.addresses]
+        subprocess.run([*create, "--tls", testbed.certificates.operator, *mounts], check=True, capture_output=True)
     testbed.node_pids += map(cluster.pid, cluster.members)
     return f"""
         %import raftstorage.client
         <raftstorage>
-          server {cluster.addresses}
+          server {cluster.addresses}{MOUNT}
           tls {testbed.certificates.writer}
           consistency latest
           commit-first on
