@@ -220,7 +220,7 @@ def test_a_record_that_is_stored_again_after_a_failed_vote_replaces_its_merge(sh
         raise ConflictError
 
     storage, metadata, rival = begin_late_commit(stack, create_database(shared_nodes))
-    ((oid, first),) = storage._committer.require_changes(metadata).records.items()
+    ((oid, first),) = storage._committer.require_active(metadata).changes.records.items()
     _merging.steps = [rival.add, refuse]
     with pytest.raises(ConflictError):
         storage.tpc_vote(metadata)

@@ -117,7 +117,7 @@ def test_a_program_that_refreshes_with_abort_sees_every_commit(site):
 def test_a_connection_of_open_refreshes_with_abort(site):
     location = site.create()
     writer = site.open(location)
-    with closing(site.open(location, open_database).connect()) as connection:
+    with closing(site.open(location, open_database).connect(transaction.TransactionManager())) as connection:
         write(writer, 1)
         assert site.count(connection.abort) >= 1
         assert connection.root()["n"] == 1
