@@ -239,7 +239,8 @@ class ReservationQueue:
 
     def _add(self, owner: object, request: pb.Reserve, now: float) -> _Reservation:
         limit = self._policy.max_hold_seconds
-        # Ignore tickets that no clock can have produced: counting on from them would soon exceed LAST_TICKET.
+        # A new ticket must be above every queued ticket. Ignore queued tickets that are too large to be a clock's
+        # time: each new ticket would be larger still, and would soon exceed LAST_TICKET.
         latest = max((each.ticket for each in self.entries.values() if each.ticket < LAST_TICKET // 2), default=0)
         used_bits = sum(each.bit for each in self.entries.values())
         exclusive_count = len(request.written) - request.mergeable_count

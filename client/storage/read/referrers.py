@@ -20,7 +20,7 @@ _MAX_SEARCHED_REFERENCES = 256
 #: A miss is in order if it is at most this many references after the previous miss.
 _MAX_STRIDE = 2
 
-#: The unit of credit is the cost of fetching one small record.
+#: Read-ahead spends one credit for each small record that it fetches, and earns credits when that record is used.
 _INITIAL_CREDIT, _MAX_CREDIT = 256.0, 2048.0
 #: The value of a saved round trip. Read-ahead continues while it saves one for this number of fetched records.
 _ROUND_TRIP_CREDIT = 12.0
