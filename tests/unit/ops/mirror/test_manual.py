@@ -38,8 +38,13 @@ def test_the_queries_run_on_both_targets(nodes, target, tmp_path):
         site.transaction_manager.get().user = "ann"
         site.root()["Application"] = application
     update_mirror(nodes.addresses, target)
-    content, large_files, growth, referrers = read_blocks(PAGE, "Examples", "sql")
-    assert query(target, content, large_files) == [("ann", "/Plone/folder/large", SIZE)]
+    content, types, latest, files, growth, referrers = read_blocks(PAGE, "Examples", "sql")
+    assert query(target, content, files) == [
+        ("ann", "/Plone/folder/large", SIZE),
+        ("ann", "/Plone/folder/small", 1),
+    ]
+    assert query(target, types) == [("File", 2), ("Folder", 1)]
+    assert [user for _, _, user in query(target, latest)] == 3 * ["ann"]
     assert query(target, referrers) == [("0" * 16, "persistent.mapping.PersistentMapping")]
     if target.startswith("postgresql://"):
         growth = growth.replace("date(time, '-6 days', 'weekday 1')", "date_trunc('week', time)")
