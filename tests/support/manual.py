@@ -11,13 +11,13 @@ _BLOCK = re.compile(r"^ *```(\w*)\n(.*?)^ *```", re.DOTALL | re.MULTILINE)
 
 
 def read_page(page: str, heading: str | None = None) -> str:
-    """Return a page in `docs`, or only its section with this second-level heading."""
+    """Return a page in `docs`, or only its section with this heading, of the second or third level."""
     text = (DOCS / page).read_text("utf-8")
     if heading is None:
         return text
-    _, found, rest = text.partition(f"\n## {heading}\n")
+    found = re.search(rf"^(###?) {re.escape(heading)}\n", text, re.MULTILINE)
     assert found, f"{page} has no section {heading!r}"
-    return rest.partition("\n## ")[0]
+    return re.split(rf"\n(?:##|{found[1]}) ", text[found.end() :])[0]
 
 
 def read_blocks(page: str, heading: str | None = None, language: str = "sh") -> list[str]:
