@@ -85,7 +85,7 @@ def check_databases(objects: Release) -> None:
 def check_blob_store(objects: Release) -> None:
     """A blob is offloaded and read back. After a recovery, the manual's command adopts the store."""
     tiered = Release(objects.machine, "tiered")
-    values = manual.manifest("blobStore:")
+    values = manual.manifest("blobStore:", "blob-store.md")
     values["blobStore"]["resources"] = JOB_RESOURCES
     use_private_ca(values["blobStore"])
     content = os.urandom(1 << 20)

@@ -92,11 +92,11 @@ def override_temporary_directory(site: PloneSite) -> None:
 def move_test_restore(site: PloneSite) -> None:
     """Run the test restore on the admin machine instead."""
     lab = site.machines
-    (options,) = read_blocks(SIZING, "Disk", "toml")
+    (options,) = read_blocks(SIZING, "Test restores on another machine", "toml")
     lab.save("node.toml", (lab.directory / "node.toml").read_text() + options)
     lab.run_as_admin(*read_blocks(OPERATIONS, "Change an option"))
     before = _read_test_restores(lab)
-    lab.run_as_admin(read_blocks(SIZING, "Disk")[-1])
+    lab.run_as_admin(read_blocks(SIZING, "Test restores on another machine")[-1])
     lab.wait_for(lambda: _read_test_restores(lab) != before, "the result of the test restore")
     lab.run_as_admin("wait_until_healthy")
     jobs = [each["name"] for each in lab.read_status()["jobs"]]

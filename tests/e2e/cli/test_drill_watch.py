@@ -176,7 +176,9 @@ def test_the_manuals_switchover_and_return(start_cluster, disk_directory, tmp_pa
         f"127.0.0.1:{free_ports(1)[0]}",
     )
     (create,) = read_blocks("operations/drills.md", "Give the drill its own database")
-    watch, switch_over, switch_back = read_blocks("operations/drills.md", "Rehearse a switchover and return")
+    watch, switch_over, switch_back = read_blocks(
+        "operations/disaster-recovery.md", "Rehearse a switchover and return"
+    )
     variables = {"north": north.addresses, "nodes": north.addresses, "south": south}
     variables["RAFTSTORAGE_TLS"] = str(north.certificates.operator)
     variables["PATH"] = install_forking_command(disk_directory / "bin")
