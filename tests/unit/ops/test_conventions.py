@@ -26,7 +26,7 @@ def test_help_is_grouped_and_imports_no_command() -> None:
 
 
 @pytest.mark.parametrize(
-    ("typed", "completions"), [("re", {"revert", "restore", "recover"}), ("log --si", {"--since"})]
+    ("typed", "completions"), [("re", {"revert", "restore", "recover"}), ("log --sin", {"--since"})]
 )
 def test_the_shell_completes_commands_and_options(typed: str, completions: set[str]) -> None:
     environment = {
