@@ -185,14 +185,15 @@ def test_another_database_at_the_same_addresses(tmp_path: Path) -> None:
 def test_applications_do_not_follow_a_member_that_was_started_alone(
     cluster: LocalCluster, tmp_path: Path, open_storage: Callable[..., ClientStorage]
 ) -> None:
-    """The member lost its disk and was restarted without `--join`, so it has its own empty database."""
+    """The member's address now has an unrelated database. A new database would exit, as the next test shows."""
+    ZODB.DB(ClientStorage(f"embedded:{tmp_path / 'other'}")).close()
     db = ZODB.DB(ClientStorage(cluster.addresses))
     write(db, x=1)
     latest = db.lastTransaction()
     db.close()
     cluster.kill(0)
-    with ServeProcess(tmp_path / "empty", "--listen", cluster.address(0)) as empty_node:
-        empty_node.wait_until_ready()
+    with ServeProcess(tmp_path / "other", "--listen", cluster.address(0)) as other_node:
+        other_node.wait_until_ready()
         for _ in range(10):
             assert open_storage(cluster.addresses).lastTransaction() == latest
         for voter in (1, 2):
