@@ -143,6 +143,7 @@ class ImageBuilder:
     def _replace_image(self) -> Image:
         store, directory = self._store, self._path / IMAGE_DIRECTORY
         databases = [self._describe(each) for each in self._sources]
+        self._require_same_backups()
         delete_unpublished(store)
         self._make_room(sum(path.stat().st_size for path in directory.iterdir()))
         try:
@@ -151,12 +152,20 @@ class ImageBuilder:
             )
             shutil.rmtree(self._path)
             self._check(image)
+            self._require_same_backups()
             publish_image(store, image)
         except _EXPECTED_ERRORS:
             with suppress(BackupError):  # otherwise the next test restore or prune deletes the files
                 delete_unpublished(store)
             raise
         return image
+
+    def _require_same_backups(self) -> None:
+        """Raise BackupError if a backup has left its location, where an image would keep its data."""
+        for _, archive, _ in self._sources:
+            latest = archive.read_latest_manifest()
+            if latest is None or latest.backup != archive.manifest.backup:
+                raise BackupError(f"{archive.store.name} was deleted, unmounted or replaced during the test")
 
     def _describe(self, source: RestorePoint) -> ImagedDatabase:
         archive = source.archive

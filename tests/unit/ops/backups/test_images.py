@@ -175,6 +175,21 @@ def test_a_failed_upload_keeps_the_old_image_and_is_no_failure_of_the_backup(ori
     assert len(copies) == 2 and all(each.tried and not each.problem for each in copies)
 
 
+@pytest.mark.parametrize(("step", "lost"), [("save", "."), ("_check", "."), ("save", "databases")])
+def test_a_backup_that_is_deleted_during_the_test_gets_no_image(site, monkeypatch, step, lost):
+    def delete_then_run(*arguments):
+        for path in Path(site.location, lost).iterdir():
+            if path.name != "images":
+                shutil.rmtree(path) if path.is_dir() else path.unlink()
+        return run_step(*arguments)
+
+    shutil.rmtree(Path(site.location, "images"))
+    run_step = getattr(image_build.ImageBuilder, step)
+    monkeypatch.setattr(image_build.ImageBuilder, step, delete_then_run)
+    assert "was deleted, unmounted or replaced" in run("backup", "try", site.location, "--image", status=1)
+    assert not site.list_image_files()
+
+
 @pytest.mark.parametrize("short", ["before the restore", "during the restore", "in the store"])
 def test_without_room_the_test_restore_passes_and_says_that_there_is_no_image(site, monkeypatch, short):
     if short == "in the store":
