@@ -5,10 +5,10 @@ from __future__ import annotations
 import logging
 import time
 
+from raftstorage.client.backup.manifest import IMAGES
 from raftstorage.client.backup.set_index import SetIndex
 from raftstorage.client.backup.stores import DAMAGE_ERRORS, BackupError, Store
 from raftstorage.ops.backups.images import (
-    IMAGES,
     Image,
     ImageUnusable,
     delete_description,

@@ -16,14 +16,20 @@ from typing import Any, NamedTuple
 
 import google_crc32c
 from raftstorage.client.backup.archive import Archive, try_create
-from raftstorage.client.backup.manifest import FORMAT, Manifest, SegmentInfo, encode_checksummed, read_checksummed
+from raftstorage.client.backup.manifest import (
+    FORMAT,
+    IMAGES,
+    Manifest,
+    SegmentInfo,
+    encode_checksummed,
+    read_checksummed,
+)
 from raftstorage.client.backup.stores import DAMAGE_ERRORS, BackupError, Corrupt, File, Store
 from raftstorage.ops.output.progress import track_bytes
 from raftstorage.proto.stores.window import RequestWindow
 from raftstorage.proto.tids import Z64
 from raftstorage.proto.util.files import start_writeback
 
-IMAGES = "images/"
 DESCRIPTION = f"{IMAGES}IMAGE.json"
 READ_BYTES = 1 << 20
 #: A file's name is the image's id and the file's number. Other files in the folder are never deleted.

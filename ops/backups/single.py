@@ -9,12 +9,13 @@ from datetime import UTC, datetime
 
 from raftstorage.client.backup.archive import Archive
 from raftstorage.client.backup.locations import open_store
+from raftstorage.client.backup.manifest import IMAGES
 from raftstorage.client.backup.segment import TransactionHeader
 from raftstorage.client.backup.set_index import get_set_id
 from raftstorage.client.backup.stores import BackupError
 from raftstorage.ops.admin.databases import Outcome
 from raftstorage.ops.backups import verify
-from raftstorage.ops.backups.images import IMAGES, find_image_damage
+from raftstorage.ops.backups.images import find_image_damage
 from raftstorage.ops.backups.job import record_test_restore
 from raftstorage.ops.backups.prune import Preview
 from raftstorage.ops.backups.reads import track_reads

@@ -13,8 +13,9 @@ from typing import NamedTuple
 import ZODB
 from raftstorage.client import Blob, ClientStorage
 from raftstorage.client.backup.locations import open_store
+from raftstorage.client.backup.manifest import IMAGES
 from raftstorage.client.cluster.catalog import Catalog
-from raftstorage.ops.backups.images import DESCRIPTION, IMAGES
+from raftstorage.ops.backups.images import DESCRIPTION
 from raftstorage.ops.backups.private_node import PrivateNode
 from raftstorage.ops.connect.ancestry import read_position
 from raftstorage.proto.tids import Z64, next_tid

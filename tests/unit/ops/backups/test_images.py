@@ -4,10 +4,12 @@ import errno
 import os
 import shutil
 import time
+from contextlib import nullcontext
 from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
+from raftstorage.client.backup.archive import Archive
 from raftstorage.client.backup.locations import open_store
 from raftstorage.client.backup.manifest import Manifest, SegmentInfo
 from raftstorage.client.backup.stores import BackupError, DirectoryStore, Refused
@@ -266,6 +268,23 @@ def test_every_kind_of_prune_deletes_a_killed_upload_after_a_day(original, tmp_p
         for copy in each.copies:
             if str(tmp_path) in copy.name:
                 run("unsubscribe", copy.name, "--cluster", f"{original.addresses}/{each.name}")
+
+
+@pytest.mark.parametrize(
+    ("files", "refusal"),
+    [
+        ([], ""),
+        (["images/photo"], "is not a backup"),
+        (["images/file", "segments/file"], "put the manifests back"),
+    ],
+)
+def test_the_folder_of_images_does_not_change_what_a_location_is_taken_for(tmp_path, files, refusal):
+    (tmp_path / "images").mkdir()
+    store = open_store(str(tmp_path))
+    for name in files:
+        store.create(name, b"data")
+    with pytest.raises(BackupError, match=refusal) if refusal else nullcontext():
+        Archive(store).require_usable_location()
 
 
 def test_an_image_of_one_database_of_a_set_is_refused(site):
