@@ -11,9 +11,10 @@ from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
 
+from raftstorage.client.backup.manifest import IMAGES
 from raftstorage.client.backup.set_index import open_enclosing_store
 from raftstorage.client.backup.stores import BackupError, Store
-from raftstorage.ops.backups.images import DESCRIPTION, delete_images
+from raftstorage.ops.backups.images import delete_images
 from raftstorage.proto.settings.upkeep import RESERVE_VARIABLE
 from raftstorage.proto.stores.locations import parse_location
 
@@ -49,7 +50,7 @@ def yielding_image(store: Store) -> Iterator[None]:
     `store` may be one database's backup in a set. The block's error is still raised, and its retry has the space.
     """
     with suppress(BackupError, OSError):  # the block reports a store that fails
-        if measure_store_room(store) < 0 and open_enclosing_store(store).stat(DESCRIPTION):
+        if measure_store_room(store) < 0 and any(open_enclosing_store(store).files(IMAGES)):
             _delete_for_space(store)
     try:
         yield

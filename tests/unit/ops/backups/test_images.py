@@ -215,7 +215,10 @@ def test_an_image_leaves_the_reserve_of_a_node_on_the_same_disk(tmp_path, monkey
     assert image_space.measure_room(tmp_path) == room * GIB
 
 
-def test_a_backup_run_deletes_the_image_when_the_disk_runs_short(site, monkeypatch):
+@pytest.mark.parametrize("is_killed_upload", [False, True])
+def test_a_backup_run_deletes_the_image_when_the_disk_runs_short(site, monkeypatch, is_killed_upload):
+    if is_killed_upload:
+        Path(site.location, DESCRIPTION).unlink()
     Path(site.location, "images/notes.txt").write_text("not ours")
     monkeypatch.setattr(image_space, "measure_room", lambda _: -1)
     site.back_up()
