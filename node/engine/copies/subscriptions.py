@@ -183,7 +183,7 @@ class Subscriptions:
         packed = pack.tid or Z64
         # True if the database is already packed to the requested tid, but without the requested garbage
         # collection.
-        again = requested_tid == packed != Z64 and command.collect and not pack.collect
+        again = requested_tid == packed != Z64 and self._state.adds_collection(command)
         if requested_tid > packed or again:
             remaining = pb.PackCommand(pack_id=command.pack_id, tid=requested_tid, collect=command.collect)
             if waiting is not None:

@@ -47,9 +47,9 @@ def commit_in(node: PackerNode, number: int, data: bytes) -> None:
     node.apply()
 
 
-def start_pack(node: PackerNode, **fields: bool) -> None:
+def start_pack(node: PackerNode, pack_id: bytes = b"", **fields: bool) -> None:
     tid = node.engine.last_tid
-    request = pb.Pack(pack_id=tid[::-1] * 2, tid=tid, collect=True, **{"unless_marked": True} | fields)
+    request = pb.Pack(pack_id=pack_id or tid[::-1] * 2, tid=tid, collect=True, **{"unless_marked": True} | fields)
     node.packer.pack(request, node.now, node.replies.append)
     node.apply()
 
@@ -77,6 +77,39 @@ def test_only_an_explicit_request_collects_what_another_database_refers_to(level
     node.finish()
     is_explicit = "unless_marked" in fields or (fields and level == FOREIGN_REFERENCES_LEVEL)
     assert node.objects() == ({0} if is_explicit else {0, 1, 2})
+
+
+@pytest.mark.parametrize("fields", [{"unless_marked": False}, {"is_unreferenced": True}], ids=str)
+def test_an_explicit_request_collects_what_a_default_pack_to_the_same_tid_has_kept(fields):
+    node = start()
+    node.write({0: [], 1: [], 2: []})
+    commit_in(node, 1, make_record([1]))
+    versions = set()
+    for number, (each, expected) in enumerate([({}, {0, 1}), (fields, {0})]):
+        start_pack(node, pack_id=bytes([number]) * 16, **each)
+        node.finish()
+        assert node.objects() == expected
+        versions.add(node.engine.pack.version)
+    assert len(versions) == 2
+    start_pack(node, **fields)
+    assert not node.packer.has_work
+
+
+def test_a_pack_of_the_referring_database_hides_no_reference():
+    node = start()
+    node.write({0: [], 1: [], 2: [], 3: []})
+    for strong in ([1], [2], []):
+        commit_in(node, 1, make_record(strong))
+    other = node.databases.engines[1]
+    command = pb.Command(pack=pb.PackCommand(pack_id=bytes(16), tid=other.last_tid))
+    node.append(*to(1, [command.SerializeToString()]))
+    node.apply()
+    while other.packs.pack_step(100):
+        pass
+    assert other.pack.tid == other.last_tid
+    start_pack(node)
+    node.finish()
+    assert node.objects() == {0, 1, 2}
 
 
 def test_a_new_leader_reads_only_the_new_transactions(monkeypatch):
