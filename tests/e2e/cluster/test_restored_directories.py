@@ -215,3 +215,20 @@ def test_a_first_node_without_its_directory_exits_once_its_cluster_calls(tmp_pat
             cluster.resume(1)
             status, output = empty.wait_for_exit()
         assert status == 5 and "another cluster expects its member" in output
+        # A supervisor such as Docker restarts the node, although a client may have created a root by now.
+        with ServeProcess(tmp_path / "empty", "--listen", cluster.address(0)) as restarted:
+            status, output = restarted.wait_for_exit()
+        assert status == 5 and "another cluster expects its member" in output
+        cluster.kill(1)  # the message's way out
+        with ServeProcess(tmp_path / "empty", "--listen", cluster.address(0)):
+            ZODB.DB(ClientStorage(cluster.address(0), wait_timeout=SECONDS)).close()
+
+
+def test_a_sole_initial_member_without_its_directory_exits_once_its_cluster_calls(tmp_path: Path) -> None:
+    """With `--member`, the new cluster has the same id as the real cluster, and only another timeline."""
+    with ForkedCluster(nodes=1, directory=tmp_path / "one") as cluster:
+        add_member(cluster)
+        assert cluster.stop(0) == 0
+        with ServeProcess(tmp_path / "empty", *cluster.command(0)[5:], founds=True) as empty:
+            status, output = empty.wait_for_exit()
+        assert status == 5 and "another cluster expects its member" in output
