@@ -56,7 +56,7 @@ class CommitProtocol:
         """Wait for the invalidations of the conflicting transactions, so that a retry sees their changes."""
         newest = max(conflict.serial for conflict in refused.conflicts)
         if newest > self._cluster.invalidations.latest:
-            self._cluster.invalidations.wait_for(newest, DELIVERY_TIMEOUT_SECONDS)
+            self._cluster.invalidations.wait_until_received(newest, DELIVERY_TIMEOUT_SECONDS)
 
     def commit(
         self,

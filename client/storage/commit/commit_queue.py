@@ -73,6 +73,7 @@ class CommitQueue:
     def __init__(self) -> None:
         #: The admitted and the waiting commits. It is changed and copied in single steps.
         self.entries: dict[tuple[object, Purpose], _Entry] = {}
+        self._advanced_at = 0.0  # when a BULK entry has last left
 
     def enter(
         self,
@@ -86,8 +87,8 @@ class CommitQueue:
         """Wait until `commit` is admitted, or another thread has removed it. Call `leave` even if this raises.
 
         It waits for the earlier entries that have `claimed` one of its `needed` objects. By default, that is every
-        entry. Entering again keeps the position and the earlier claims. The wait for a CLAIM ends after
-        `wait_timeout`, because nothing depends on it but who wins a conflict.
+        entry. Entering again keeps the position and the earlier claims. See `_measure_patience` for the waits
+        that end early.
 
         Raises:
             ClientDisconnected: The storage was closed, or has had no leader for `wait_timeout`. The commits
@@ -97,12 +98,14 @@ class CommitQueue:
         if (earlier := self.entries.get(key)) is not None and earlier.claimed and claimed is not None:
             claimed = earlier.claimed | claimed
         entry = self.entries[key] = _Entry(purpose, claimed, needed, Wakeup())
-        deadline = time.monotonic() + cluster.wait_timeout if purpose is Purpose.CLAIM else math.inf
+        patience = _measure_patience(purpose, cluster.wait_timeout)
+        started = time.monotonic()
         leaderless_since = math.inf
         while key in self.entries and entry.is_blocked(entries := list(self.entries.copy().values())):
             now = time.monotonic()
             leaderless_since = math.inf if cluster.table.can_reach_leader() else min(leaderless_since, now)
             _require_leader(cluster, now - leaderless_since)
+            deadline = patience + (max(started, self._advanced_at) if purpose is Purpose.BULK else started)
             if now >= deadline:
                 break
             ahead = entries.index(entry) if entry in entries else 0
@@ -115,6 +118,8 @@ class CommitQueue:
         """Remove the entries of `commit` with these purposes, or else all. Any thread may call this."""
         for purpose in purposes or Purpose:
             if (entry := self.entries.pop((commit, purpose), None)) is not None:
+                if purpose is Purpose.BULK:
+                    self._advanced_at = time.monotonic()
                 entry.wakeup.set()  # its own thread may be waiting
                 self._wake_admitted(purpose)
 
@@ -123,6 +128,15 @@ class CommitQueue:
         for entry in entries:
             if entry.is_waiting and not entry.is_blocked(entries):
                 entry.wakeup.set()
+
+
+def _measure_patience(purpose: Purpose, wait_timeout: float) -> float:
+    """Return the seconds after which a waiting commit goes ahead anyway."""
+    if purpose is Purpose.CLAIM:  # nothing depends on this wait but who wins a conflict
+        return wait_timeout
+    if purpose is Purpose.BULK:  # behind another client's lock, each commit would use up its timeout in turn
+        return wait_timeout / 4
+    return math.inf
 
 
 def _require_leader(cluster: Cluster, leaderless_seconds: float) -> None:

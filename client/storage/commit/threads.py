@@ -50,20 +50,24 @@ def allows_parallel_commits(storage: object, registered: Any) -> bool:
     return False
 
 
-def wait_before_request(queue: CommitQueue, changes: Changes) -> None:
-    """Wait for other threads, and upload large blobs. Leave the queue once the leader has responded."""
+def wait_before_request(queue: CommitQueue, changes: Changes, *, has_locks: bool) -> None:
+    """Wait for other threads, and upload large blobs. Leave the queue once the leader has responded.
+
+    A transaction that `has_locks` in another database skips the long waits, in which it would hold others up.
+    """
     cluster = changes.storage.cluster
     if queue.entries and (changes, Purpose.RECOMPUTATION) not in queue.entries:
         # A writer of an index checks the nodes above its bucket, which the recomputation may have yet to reach.
         _wait_for_claims(queue, changes, Purpose.RECOMPUTATION, changes.list_oids())
-        _wait_for_claims(queue, changes, Purpose.CLAIM, set(changes.records))
+        if not has_locks:
+            _wait_for_claims(queue, changes, Purpose.CLAIM, set(changes.records))
     if changes.blobs and not changes.is_sent and changes.blobs.measure_bytes() > BLOB_CHUNK_BYTES:
         queue.enter(changes, Purpose.CLAIM, cluster, claimed=_list_unmergeable(changes), needed=_NO_OBJECTS)
         queue.enter(changes, Purpose.UPLOAD, cluster)
         changes.upload_blobs()
         queue.leave(changes, Purpose.UPLOAD)
     # A recomputation does not queue again, because the commits ahead would outdate it.
-    if changes.size > MIN_BULK_BYTES and not (changes.is_sent or changes.is_spooled):
+    if changes.size > MIN_BULK_BYTES and not (changes.is_sent or changes.is_spooled or has_locks):
         queue.enter(changes, Purpose.BULK, cluster, claimed=set(changes.records), needed=changes.list_oids())
 
 

@@ -413,10 +413,14 @@ def test_restore_keeps_the_tid(mock_cluster: Any, storage: Any) -> None:
     assert [r.data for r in found] == [b"data", None]
 
 
+@pytest.mark.parametrize("is_held", [False, True])
 def test_conflict_on_a_direct_stream_waits_for_the_invalidation(
-    storage: Any, monkeypatch: pytest.MonkeyPatch
+    storage: Any, monkeypatch: pytest.MonkeyPatch, is_held: bool
 ) -> None:
-    """Otherwise the retry would begin at the old snapshot and hit the same conflict."""
+    """Otherwise the retry would begin at the old snapshot and hit the same conflict.
+
+    It does not wait for another thread's commit of the same objects, which may be waiting for its merge lock.
+    """
     feed, oid = storage.cluster.invalidations, b"\0" * 7 + b"\1"
     latest = next_tid(commit(storage, oid))
     conflict_reply = pb.Event(
@@ -427,12 +431,14 @@ def test_conflict_on_a_direct_stream_waits_for_the_invalidation(
 
     def vote() -> None:
         storage.cluster.commits.vote(Call("vote", pb.Vote(transaction_id=b"1" * 16)))
-        seen.append(feed.last)
+        seen.append(feed.latest)
 
+    if is_held:
+        feed.hold(b"2" * 16, [oid])
     voting = threading.Thread(target=vote)
     voting.start()
     voting.join(0.2)
     assert voting.is_alive()
     run_in_loop(lambda: feed.accept(latest, [oid]))
-    voting.join(60)
+    voting.join(20)
     assert seen == [latest]

@@ -24,6 +24,7 @@ from raftstorage.client.objects.history import undo
 from raftstorage.client.objects.indexes import replay
 from raftstorage.client.storage.commit import changes as changes_module
 from raftstorage.client.storage.commit import commit_queue
+from raftstorage.node.transactions.coordinator import Coordinator
 from raftstorage.node.transactions.uploads import UploadScheduler
 from raftstorage.proto import BLOB_CHUNK_BYTES
 from zc.zlibstorage import ZlibStorage
@@ -242,6 +243,43 @@ def test_a_save_goes_ahead_of_an_upload_after_its_timeout(site, monkeypatch, sha
             site.finish(site.save, "a", "quick")
         site.gate.open = resume
     assert site.read("a") == "quick"
+
+
+def test_a_save_that_has_locks_in_another_database_does_not_wait_for_an_upload(site, monkeypatch, shared_nodes):
+    site.open(ZODB.DB)
+    storage = ClientStorage(shared_nodes.addresses)
+    storage.sortKey = lambda: " "  # it votes first
+
+    def save_in_both():
+        with site.db.transaction() as connection:
+            connection.root()["a"]["value"] = connection.get_connection("first").root()["n"] = "quick"
+
+    with closing(ZODB.DB(storage, databases=site.db.databases, database_name="first")):
+        resume = withhold_chunks(site, monkeypatch, shared_nodes)
+        with pytest.raises(ConflictError), site.stopped(site.save, "a", Blob(bytes(3 * BLOB_CHUNK_BYTES))):
+            site.finish(save_in_both)
+            site.gate.open = resume
+        assert site.read("a") == "quick"
+
+
+def test_large_commits_behind_a_lock_do_not_use_up_their_timeouts_in_turn(site, monkeypatch):
+    """Both commits reach the leader while the lock is still held."""
+    monkeypatch.setattr(changes_module, "MAX_PARALLEL_BYTES", 1 << 30)
+    patience = commit_queue._measure_patience
+    monkeypatch.setattr(commit_queue, "_measure_patience", lambda purpose, seconds: patience(purpose, 0.1))
+    site.open(ZODB.DB)
+    votes, begin = threading.Semaphore(0), Coordinator.begin
+
+    def count_votes(coordinator, txn, now):
+        begin(coordinator, txn, now)
+        if txn.is_vote:
+            votes.release()
+
+    with site.stopped(site.save, "a", 1, SlowResource(site.gate, "tpc_vote", "~")):
+        monkeypatch.setattr(Coordinator, "begin", count_votes)
+        waiting = [site._threads.submit(site.save, "a", bytes(100_000)) for _ in range(2)]
+        assert votes.acquire(timeout=SECONDS / 4) and votes.acquire(timeout=SECONDS / 4)
+    assert all(isinstance(each.exception(SECONDS), ConflictError) for each in waiting)
 
 
 @pytest.mark.parametrize("api", PARALLEL_APIS)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 from contextlib import ExitStack, closing
+from unittest import mock
 
 import pytest
 import transaction
@@ -12,7 +13,9 @@ import ZODB
 from raftstorage.client import ClientStorage
 from raftstorage.client import open as open_database
 from raftstorage.client.cluster.catalog import Catalog
+from raftstorage.client.storage.errors import OpenedBeforeFork
 from raftstorage.node.service.reads.barriers import ReadBarriers
+from ZODB.mvccadapter import MVCCAdapterInstance
 
 from tests.support.in_process import start_nodes
 
@@ -153,3 +156,42 @@ def test_abort_does_not_raise_without_a_leader(nodes, consistency):
         nodes.stop(1)
         manager.abort()
         assert not connection.root()._p_changed
+
+
+def test_abort_pays_nothing_if_it_has_interrupted_a_commit_or_a_delivery(site, monkeypatch):
+    """A signal handler or a finalizer would wait for its own thread."""
+    location, manager, counts = site.create(), transaction.TransactionManager(), []
+    writer, db = site.open(location), site.open(location)
+
+    def interrupt(original):
+        def call(adapter, *arguments):
+            if adapter._base is db._mvcc_storage and not counts:
+                counts.append(None)
+                with mock.patch.object(db.storage, "sync_for_new_connection") as sync:
+                    manager.abort()
+                counts[0] = sync.call_count
+            return original(adapter, *arguments)
+
+        return call
+
+    with closing(db.open(manager)):
+        for method, committer in (("tpc_finish", db), ("_invalidate", writer)):
+            counts.clear()
+            with monkeypatch.context() as patch:
+                patch.setattr(MVCCAdapterInstance, method, interrupt(getattr(MVCCAdapterInstance, method)))
+                write(committer, method)
+                db.storage.cluster.invalidations.wait_for(committer.lastTransaction(), 60)
+            assert counts == [0]
+
+
+def test_a_connection_that_cannot_refresh_does_not_keep_the_others_stale(site):
+    def fail():
+        raise OpenedBeforeFork("a mock of an inherited storage")
+
+    location, manager = site.create(), transaction.TransactionManager()
+    databases = [site.open(site.create()), site.open(location), site.open(site.create())]
+    connections = [site.enter_context(closing(each.open(manager))) for each in databases]
+    databases[0].storage.sync_for_new_connection = databases[2].storage.sync_for_new_connection = fail
+    write(site.open(location), 1)
+    assert site.count(manager.abort) >= 1
+    assert connections[1].root()["n"] == 1
