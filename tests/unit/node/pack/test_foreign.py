@@ -91,6 +91,8 @@ def test_an_explicit_request_collects_what_a_default_pack_to_the_same_tid_has_ke
         assert node.objects() == expected
         versions.add(node.engine.pack.version)
     assert len(versions) == 2
+    state = node.packer.state()
+    assert state.removed_records == state.removed_objects == 2
     start_pack(node, **fields)
     assert not node.packer.has_work
 
