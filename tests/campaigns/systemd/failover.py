@@ -10,7 +10,7 @@ from concurrent.futures import ThreadPoolExecutor
 from tests.campaigns.systemd.machines import require
 from tests.campaigns.systemd.manual import DRILLS
 from tests.campaigns.systemd.site import Site
-from tests.support.manual import read_blocks, read_page
+from tests.support.manual import read_blocks
 
 SECTION = DRILLS, "Rehearse a failover with systemd"
 
@@ -19,7 +19,7 @@ def rehearse_failover(site: Site) -> int:
     """Kill the leader under `drill watch`, and return the number of its machine."""
     machines = site.machines
     watch, kill = read_blocks(*SECTION)
-    machines.run_as_admin(*re.findall("`(raftstorage database create .*)`", read_page(*SECTION)))
+    machines.run_as_admin(*read_blocks(DRILLS, "Give the drill its own database"))
     watch = watch.strip().replace("raftstorage ", f"echo $$ > drill.pid && exec {sys.executable} -m raftstorage ")
     log = machines.directory / "drill.log"
     log.write_text("")

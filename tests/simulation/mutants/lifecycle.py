@@ -13,7 +13,6 @@ from raftstorage.node.engine.copies.epochs import Epochs
 from raftstorage.node.engine.engine import Engine
 from raftstorage.node.engine.gaps import Gaps
 from raftstorage.node.engine.packing.pack import Packs
-from raftstorage.node.engine.reads import reader
 from raftstorage.node.pack.packer import Packer
 from raftstorage.ops.backups import restore, source_site
 from raftstorage.ops.connect.ancestry import read_position
@@ -50,13 +49,8 @@ def restore_reissues_oids() -> AbstractContextManager[object]:
     return mock.patch.object(restore, "skip_issued_oids")
 
 
-@contextmanager
-def _reads_into_an_open_gap(module: ModuleType) -> Iterator[None]:
-    with (
-        mock.patch.object(module, "read_fill_state", lambda cluster: FillState(read_position(cluster))),
-        mock.patch.object(reader, "find_filled_tid", return_value=b""),
-    ):
-        yield
+def _reads_into_an_open_gap(module: ModuleType) -> AbstractContextManager[object]:
+    return mock.patch.object(module, "read_fill_state", lambda cluster: FillState(read_position(cluster)))
 
 
 def backup_lists_a_half_copied_state() -> AbstractContextManager[object]:
