@@ -102,6 +102,14 @@ def test_the_command_makes_a_private_file_and_then_copies_only_changes(source, t
         assert not listed.subscriptions.subscriptions
 
 
+def test_an_empty_file_becomes_private_but_a_mirror_that_was_opened_up_stays_so(source, tmp_path):
+    (target := tmp_path / "m.sqlite").touch()
+    for expected in (0o640, 0o644):
+        target.chmod(0o644)
+        update_mirror(source, str(target))
+        assert target.stat().st_mode & 0o777 == expected
+
+
 def test_no_record_stops_the_mirror_or_its_queries(source, target):
     doubling = []
     for _ in range(40):
