@@ -145,7 +145,7 @@ def test_restore_to_a_point_in_time(
 
     _repair, copy, read_backup = read_blocks("operations/restore.md", language="python")
     without_plone = [block for block in read_blocks("operations/restore.md") if not block.startswith("zconsole")]
-    in_place, everything, find, folder, out_of_backup, whole_database, *_ = without_plone
+    in_place, whole_database, everything, find, folder, out_of_backup, *_ = without_plone
     good = change(b"one", reports=reports(a=1), other=1)
     change(b"two", reports=reports(), other=2)
     assert "['other'] 1 → 2" in sh(localize(find, good), tmp_path)
