@@ -87,7 +87,7 @@ class CommitQueue:
         """Wait until `commit` is admitted, or another thread has removed it. Call `leave` even if this raises.
 
         It waits for the earlier entries that have `claimed` one of its `needed` objects. By default, that is every
-        entry. Entering again keeps the position and the earlier claims. See `_measure_patience` for the waits
+        entry. Entering again keeps the position and the earlier claims. See `_limit_wait` for the waits
         that end early.
 
         Raises:
@@ -98,14 +98,14 @@ class CommitQueue:
         if (earlier := self.entries.get(key)) is not None and earlier.claimed and claimed is not None:
             claimed = earlier.claimed | claimed
         entry = self.entries[key] = _Entry(purpose, claimed, needed, Wakeup())
-        patience = _measure_patience(purpose, cluster.wait_timeout)
+        max_wait = _limit_wait(purpose, cluster.wait_timeout)
         started = time.monotonic()
         leaderless_since = math.inf
         while key in self.entries and entry.is_blocked(entries := list(self.entries.copy().values())):
             now = time.monotonic()
             leaderless_since = math.inf if cluster.table.can_reach_leader() else min(leaderless_since, now)
             _require_leader(cluster, now - leaderless_since)
-            deadline = patience + (max(started, self._advanced_at) if purpose is Purpose.BULK else started)
+            deadline = max_wait + (max(started, self._advanced_at) if purpose is Purpose.BULK else started)
             if now >= deadline:
                 break
             ahead = entries.index(entry) if entry in entries else 0
@@ -130,7 +130,7 @@ class CommitQueue:
                 entry.wakeup.set()
 
 
-def _measure_patience(purpose: Purpose, wait_timeout: float) -> float:
+def _limit_wait(purpose: Purpose, wait_timeout: float) -> float:
     """Return the seconds after which a waiting commit goes ahead anyway."""
     if purpose is Purpose.CLAIM:  # nothing depends on this wait but who wins a conflict
         return wait_timeout

@@ -14,7 +14,7 @@ MAX_SPARE_UPLOADS = 10_000
 
 
 class SpareUploads:
-    """The spare uploads of one database, as far as this node has heard of them. Use it from the event loop."""
+    """The spare uploads of one database, as far as clients have told this node. Use it from the event loop."""
 
     def __init__(self, coordinator: Coordinator, uploads: UploadScheduler) -> None:
         self.ids: dict[bytes, None] = {}  # oldest first

@@ -265,8 +265,8 @@ def test_a_save_that_has_locks_in_another_database_does_not_wait_for_an_upload(s
 def test_large_commits_behind_a_lock_do_not_use_up_their_timeouts_in_turn(site, monkeypatch):
     """Both commits reach the leader while the lock is still held."""
     monkeypatch.setattr(changes_module, "MAX_PARALLEL_BYTES", 1 << 30)
-    patience = commit_queue._measure_patience
-    monkeypatch.setattr(commit_queue, "_measure_patience", lambda purpose, seconds: patience(purpose, 0.1))
+    limit_wait = commit_queue._limit_wait
+    monkeypatch.setattr(commit_queue, "_limit_wait", lambda purpose, seconds: limit_wait(purpose, 0.1))
     site.open(ZODB.DB)
     votes, begin = threading.Semaphore(0), Coordinator.begin
 
