@@ -250,3 +250,11 @@ def test_a_bare_directory_gets_the_advice_for_its_contents(site, tmp_path, comma
     for path, scheme in ((backup, "backup:"), (f"{tmp_path}/db", "embedded:")):
         output = CliRunner().invoke(app, [*command, "--cluster", path]).output
         assert output.endswith(f"write {scheme}{path}\n")
+
+
+def test_an_empty_last_page_of_a_history_does_not_deny_the_newer_changes(site, monkeypatch):
+    lower(monkeypatch, {(history_views, "PAGE_SIZE"): 1})
+    site.commit("ada", lambda root: root.update(prices=PersistentMapping(tea=1)))
+    site.commit("bob", lambda root: root["prices"].update(jam=2))
+    history = site.browse().click("'prices'").click("'jam'").click("history")
+    assert "No older transaction has changed it" in history.click("older").text
