@@ -100,7 +100,9 @@ def paginate_tree(tree: Tree, begin: str, before: str, query: str) -> Listing:
             found.error = str(error)
         else:
             if absent is not None:
-                found.error = f"There is no such key: {format_key(absent.key)}. These keys follow it."
+                is_last = next(tree.items(position), None) is None
+                followers = "No key follows it." if is_last else "These keys follow it."
+                found.error = f"There is no such key: {format_key(absent.key)}. {followers}"
                 found.missing = tree.as_element(absent)
     items: list[Item]
     if before and not query:

@@ -246,13 +246,16 @@ def _parse_date_range(typed_text: str) -> tuple[date, date] | None:
 def parse_keys(typed_text: str, example: Any) -> list[Any]:
     """Return the keys that user input can mean in a tree with the key `example`, the most likely key first.
 
-    Raises ValueError if it can mean none.
+    `example` is None if no key shows the type, as in an empty tree. Raises ValueError if no key is possible.
     """
     keys: list[Any] = []
+    types = (str, bytes, int, float) if example is None else (type(example),)
     with suppress(ValueError, SyntaxError, MemoryError, RecursionError, TypeError):
         literal = ast.literal_eval(typed_text.strip())  # the form that a page shows
-        if literal is None or type(literal) is type(example):
+        if literal is None or type(literal) in types:
             keys.append(literal)
+    if example is None:
+        return keys or [typed_text]
     if isinstance(example, str):
         return [*keys, typed_text] if keys != [None] else [typed_text, None]
     with suppress(ValueError, ArithmeticError):

@@ -258,3 +258,13 @@ def test_an_empty_last_page_of_a_history_does_not_deny_the_newer_changes(site, m
     site.commit("bob", lambda root: root["prices"].update(jam=2))
     history = site.browse().click("'prices'").click("'jam'").click("history")
     assert "No older transaction has changed it" in history.click("older").text
+
+
+@pytest.mark.parametrize(("key", "others"), [("jam", []), (7, []), ("jam", ["egg"]), ("jam", [None])])
+def test_a_deleted_last_key_of_a_tree_links_to_its_history(site, key, others):
+    site.commit("ada", lambda root: root.update(prices=OOBTree(dict.fromkeys([*others, key], 2))))
+    site.commit("bob", lambda root: root["prices"].pop(key))
+    page = site.browse().click("'prices'").ask(f"find={key}")
+    assert "No key follows it" in page.text
+    assert ("No items" in page.text) == (not others)
+    assert page.click(f"history of {key!r}").list_sections() == [("bob", ["-2"]), ("ada", ["+2"])]
