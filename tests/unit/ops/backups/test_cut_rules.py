@@ -1,5 +1,6 @@
 """What a cut records about its predecessor, and which times a set's cuts offer. The sets have no database."""
 
+from contextlib import nullcontext
 from itertools import pairwise
 from unittest.mock import Mock
 
@@ -170,6 +171,7 @@ def test_a_state_that_a_partial_backup_lacks_gets_a_warning(backups, caplog, req
 @pytest.mark.parametrize(("cut_time", "now"), [(NOW - 9, NOW - 9), (NOW + 9, NOW)])
 def test_a_prune_keeps_the_cut_and_counts_back_from_it(monkeypatch, last, split_after, keep_from, cut_time, now):
     mocks, _ = mock_names(monkeypatch, backup_set, "prune preview"), MockClock(monkeypatch, backup_set)
+    monkeypatch.setattr(backup_set, "yielding_image", nullcontext)
     backups, cut, entry = BackupSet(Mock()), Cut(cut_time, [], split_after), make_entry(last)
     backups.archive = str
     backups.prune(cut, entry, "rule", keep_from=keep_from)

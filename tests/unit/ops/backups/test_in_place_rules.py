@@ -40,7 +40,7 @@ def refuse(reason):
 def world(monkeypatch):
     mocks = mock_names(monkeypatch, in_place, "RestorePlan compare_restore_point require_not_filling gc_marker")
     target, plan, clock = mocks.target, mocks.RestorePlan.return_value, MockClock(monkeypatch, in_place)
-    target.read.return_value.size.objects, target.commit.return_value = 1, COMMITTED
+    target.read.return_value.size.objects, target.commits.commit.return_value = 1, COMMITTED
     plan.configure_mock(target=target, saved_tid=tid(1), objects=1, is_referenced=False)
     plan.catch_up.return_value, plan.build_commit.return_value.cluster = 0, target
     mocks.compare_restore_point.return_value = Ancestry.ANCESTOR
