@@ -16,6 +16,7 @@ import ZODB.config
 from persistent.mapping import PersistentMapping
 from raftstorage.client import ClientDisconnected, ClientStorage
 from raftstorage.client.cluster import Cluster
+from raftstorage.client.cluster.barrier import ReadBarrier
 from raftstorage.client.cluster.calls.filling import read_fill_state
 from raftstorage.ops.output.errors import CommandError
 from raftstorage.ops.transfer.endpoints import Endpoint
@@ -217,8 +218,8 @@ def test_a_cluster_is_read_without_a_majority_only_on_request(tmp_path, nodes, m
         raise ClientDisconnected("no leader")
 
     run_import(path := write_history(tmp_path / "Data.fs", "1: 0"), nodes.addresses)
-    for name in ("read_point", "read_point_direct"):
-        monkeypatch.setattr(Cluster, name, mock_lost_majority)
+    monkeypatch.setattr(Cluster, "read_point", mock_lost_majority)
+    monkeypatch.setattr(ReadBarrier, "read_point_direct", mock_lost_majority)
     with pytest.raises(ClientDisconnected):
         run_import(path, nodes.addresses)
     with pytest.raises(CommandError, match="use --without-majority"):
