@@ -14,7 +14,9 @@ ACTIONS = {(reason, facts): choose_action(reason, facts) for reason in REASONS f
 
 def test_a_commit_never_ends_with_a_rejection_that_leaves_its_outcome_open() -> None:
     for (reason, facts), action in ACTIONS.items():
-        is_open = reason in UNKNOWN_OUTCOME_REASONS or facts & (Fact.OTHER_LEADER | Fact.QUOTA_IN_DOUBT)
+        is_in_no_log = Fact.CAN_VOTE in facts and reason in NO_EFFECT_REASONS
+        may_be_elsewhere = facts & (Fact.OTHER_LEADER | Fact.QUOTA_IN_DOUBT) and not is_in_no_log
+        is_open = reason in UNKNOWN_OUTCOME_REASONS or may_be_elsewhere
         if Fact.COMMITTING in facts and is_open:
             assert action is not None, (reason, facts)
 
