@@ -1,4 +1,4 @@
-"""A stub of the Admin service on a plain gRPC channel, which does not state the protocol's range by itself."""
+"""A stub of the Admin service that adds the protocol's range, which a plain gRPC channel does not send."""
 
 from functools import partial
 
