@@ -26,20 +26,30 @@ class _Extent(NamedTuple):
     length: int  # including the padding up to the next block
 
 
+class _SharedFile:
+    """Owns the open file, and has no finalizer.
+
+    A weak reference to the `Spool` itself would still return it to another thread while its finalizer closes it.
+    """
+
+    def __init__(self, directory: Path | None) -> None:
+        self.spool = Spool(directory)
+
+
 class SpoolFile:
     """Hands out space at the end of one file in `directory`. The file exists while it is used. Thread-safe."""
 
     def __init__(self, directory: Path | None) -> None:
         self.directory = directory
         self._lock = native_lock()
-        self._file: weakref.ref[Spool] | None = None
+        self._file: weakref.ref[_SharedFile] | None = None
         self._end = 0
 
-    def allocate(self, length: int) -> tuple[Spool, int]:
+    def allocate(self, length: int) -> tuple[_SharedFile, int]:
         """Return the file, and the offset of `length` unused bytes. Raises OSError."""
         with self._lock:
             if self._file is None or (file := self._file()) is None:
-                file = Spool(self.directory)
+                file = _SharedFile(self.directory)
                 self._file = weakref.ref(file)
                 self._end = 0
             offset = self._end
@@ -52,7 +62,7 @@ class TransactionSpool:
 
     def __init__(self, spool_file: SpoolFile) -> None:
         self._spool_file = spool_file
-        self._file: Spool | None = None
+        self._file: _SharedFile | None = None
         self._extents: list[_Extent] = []
         self._size = 0
         self._process = identify_process()
@@ -63,7 +73,7 @@ class TransactionSpool:
     def fileno(self) -> int:
         if self._file is None:
             raise AssertionError("the spool has no data")
-        return self._file.fileno()
+        return self._file.spool.fileno()
 
     def append(self, data: bytes | bytearray) -> int:
         """Append `data` and return its position. Raises OSError if the disk is full."""

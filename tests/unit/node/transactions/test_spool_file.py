@@ -3,6 +3,7 @@
 import gc
 import os
 import sys
+import tempfile
 
 import pytest
 from raftstorage.node.transactions.spool_file import BLOCK_BYTES, SpoolFile, TransactionSpool
@@ -25,6 +26,26 @@ def test_random_spools_match_a_model(tmp_path, rng):
             for position, data in written.items():
                 skipped = rng.randrange(len(data))
                 assert spool.read(position + skipped, len(data) - skipped) == data[skipped:]
+
+
+def test_a_spool_does_not_get_the_file_that_is_being_closed(tmp_path, monkeypatch):
+    spool_file = SpoolFile(tmp_path)
+    last, next_spool = TransactionSpool(spool_file), TransactionSpool(spool_file)
+    file = tempfile.TemporaryFile(dir=tmp_path, buffering=0)  # noqa: SIM115
+    close = file.close
+
+    def append_and_close():
+        """Closing a file releases the GIL, so another thread can run at this point."""
+        next_spool.append(b"first")
+        close()
+
+    file.close = append_and_close
+    with monkeypatch.context() as patch:
+        patch.setattr(tempfile, "TemporaryFile", lambda **options: file)
+        last.append(b"data")
+    last.close()
+    assert file.closed
+    assert next_spool.read(0, 5) == b"first"
 
 
 def test_a_closed_spool_frees_its_space_beside_an_open_spool(tmp_path):
