@@ -20,7 +20,7 @@ from hypothesis import HealthCheck, Phase, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, run_state_machine_as_test
 from raftstorage.node.node import Node
-from raftstorage.proto import PROTOCOL_VERSION
+from raftstorage.proto import MIN_PROTOCOL_VERSION, PROTOCOL_VERSION
 from raftstorage.proto import storage_pb2 as pb
 
 from tests.support.engines import MemoryEngine
@@ -281,6 +281,12 @@ def events(batches: Sequence[bytes]) -> list[pb.Event]:
 def responses(batches: Sequence[bytes]) -> list[pb.Event]:
     """Return the events that respond to requests, without pushed notifications."""
     return [each for each in events(batches) if each.WhichOneof("kind") not in ("invalidations", "leader")]
+
+
+def has_common_protocol(hello: Any) -> bool:
+    """Return whether a client's or a peer's hello offers a protocol version that this release speaks."""
+    offered = range(hello.min_protocol_version or hello.protocol_version, hello.protocol_version + 1)
+    return any(version in offered for version in range(MIN_PROTOCOL_VERSION, PROTOCOL_VERSION + 1))
 
 
 def hello_batch(**changes: Any) -> bytes:

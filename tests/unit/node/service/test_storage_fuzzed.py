@@ -245,9 +245,7 @@ def test_streams_that_begin_with_anything_but_a_good_hello(fuzzed: FuzzedNode) -
         return not (
             first.HasField("hello")
             and first.id
-            and (hello.min_protocol_version or hello.protocol_version)
-            <= PROTOCOL_VERSION
-            <= hello.protocol_version
+            and fuzz.has_common_protocol(hello)
             and good_id
             and hello.cluster_id in ("", fuzzed.node.identity.cluster_id)
             and len(hello.after_tid) in (0, 8)
