@@ -34,7 +34,7 @@ class DatabaseSwitch:
     """A WSGI application with the pages of the database `first` at the top, and of each one below /database/NAME.
 
     A name can come to mean another database, so each request looks up the id that has the name. A page's links
-    have the form /database/NAME@ID, and are refused once the name has another id.
+    have the form /database/NAME@ID, and are refused once the name has another id. So is the printed link.
 
     Args:
         first: The name of the database that the command was given.
@@ -52,6 +52,7 @@ class DatabaseSwitch:
         self._list_ids = list_ids
         self._open_storage = open_storage
         self._ids = list_ids()
+        self._first_id = self._ids.get(first, "")
         self._opened: dict[str, _OpenDatabase] = {}
         self._lock = threading.Lock()
         self._get_app(first)  # the command fails if its own database cannot be opened
@@ -68,10 +69,10 @@ class DatabaseSwitch:
         name, _, linked_id = segment.partition("@")
         if path.startswith(_PREFIX) and (linked_id or name in self._ids):
             environ |= {"PATH_INFO": f"/{rest}"}
-            if linked_id and linked_id != self._ids.get(name):
-                return self._refuse_link(base, name, linked_id)(environ, start_response)
         else:
-            name = self._first
+            name, linked_id = self._first, self._first_id
+        if linked_id and linked_id != self._ids.get(name):
+            return self._refuse_link(base, name, linked_id)(environ, start_response)
         environ |= {"SCRIPT_NAME": self._locate(base, name)}
         try:
             app = self._get_app(name)

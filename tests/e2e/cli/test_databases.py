@@ -176,6 +176,25 @@ def test_browse_switches_between_databases(addresses: str, monkeypatch: pytest.M
     assert run("browse", f"{addresses}/shop") == "visited\n"
 
 
+def test_the_printed_link_of_browse_leads_to_its_renamed_database(
+    addresses: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def visit(pages: Any, *_: Any, **__: Any) -> None:
+        get = Client(pages).get
+        run("database", "rename", "before", "after", "--cluster", addresses)
+        refusal = get("/")
+        assert refusal.status_code == 409
+        assert "the content" in get(re.search(r'href="([^"]*)">after', refusal.text)[1]).text
+        run("database", "drop", "after", "--yes", "--force", "--cluster", addresses)
+        print("visited")
+
+    run("database", "create", "before", "--cluster", addresses)
+    with open_database(f"{addresses}/before") as db, db.transaction() as connection:
+        connection.root["name"] = "the content"
+    monkeypatch.setattr(browser, "serve", visit)
+    assert run("browse", f"{addresses}/before") == "visited\n"
+
+
 def test_the_manual_moves_a_site_with_a_mounted_catalog_and_back(
     addresses: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
