@@ -156,6 +156,7 @@ class Pack:
         garbage_bytes: The total size of those objects.
         unless_marked: Whether setting the keep-garbage mark stops the garbage collection.
         is_unreferenced: Whether the operator has stated that no other database refers to this database.
+        is_postponed: Whether garbage collection has ended early, because another database was being filled.
     """
 
     pack_id: bytes = b""
@@ -172,6 +173,7 @@ class Pack:
 
     unless_marked: bool = False
     is_unreferenced: bool = False
+    is_postponed: bool = False
 
     @property
     def follows_other_databases(self) -> bool:

@@ -9,6 +9,7 @@ from io import BytesIO
 import pytest
 from raftstorage.node.engine.types import Z64
 from raftstorage.node.pack import foreign, gc
+from raftstorage.node.pack.packer import Packer, SubscriberWaitPolicy
 from raftstorage.proto import FOREIGN_REFERENCES_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 
@@ -38,10 +39,12 @@ def start(level: int = FOREIGN_REFERENCES_LEVEL) -> PackerNode:
     return node
 
 
-def commit_in(node: PackerNode, number: int, data: bytes) -> None:
+def commit_in(node: PackerNode, number: int, data: bytes, is_copied: bool = False) -> None:
+    """Commit a record. A copied transaction begins or continues a copy, and any other transaction ends it."""
     node.apply()
     tid = p64(int.from_bytes(node.databases.engines[number].last_tid) + 1)
-    body = pb.Transaction(records=[pb.NewRecord(oid=tid, base_serial=Z64, data=data)]).SerializeToString()
+    records = [pb.NewRecord(oid=tid, base_serial=Z64, data=data)]
+    body = pb.Transaction(records=records, tid=tid if is_copied else b"").SerializeToString()
     (command,) = to(number, run(tid * 2, tid, [], body))
     node.append(command)
     node.apply()
@@ -95,6 +98,37 @@ def test_an_explicit_request_collects_what_a_default_pack_to_the_same_tid_has_ke
     assert state.removed_records == state.removed_objects == 2
     start_pack(node, **fields)
     assert not node.packer.has_work
+
+
+@pytest.mark.parametrize("level", [FOREIGN_REFERENCES_LEVEL - 1, FOREIGN_REFERENCES_LEVEL])
+def test_an_unfinished_copy_postpones_the_collection(level):
+    node = start(level)
+    node.write({0: [], 1: [], 2: []})
+    commit_in(node, 1, make_record(), is_copied=True)
+    start_pack(node, pack_id=bytes(16))
+    node.finish()
+    assert node.objects() == {0, 1, 2} and "import or restore" in node.packer.problem
+    is_recorded = level == FOREIGN_REFERENCES_LEVEL
+    node.engine.packs.reload()
+    assert node.engine.pack.is_postponed == is_recorded, "older members must store the same state"
+    commit_in(node, 1, make_record([1]))
+    if not is_recorded:
+        node.write({0: []})
+    start_pack(node)
+    node.finish()
+    assert node.objects() == {0, 1} and not node.packer.problem
+
+
+def test_a_new_leader_reports_a_postponed_collection():
+    node = start()
+    node.write({0: [], 1: []})
+    commit_in(node, 1, make_record(), is_copied=True)
+    start_pack(node)
+    node.finish()
+    successor = Packer(node.engine, node, SubscriberWaitPolicy(node.engine, float), bool, node.databases, len)
+    assert not successor.problem
+    successor.became_ready()
+    assert "import or restore" in successor.problem
 
 
 def test_a_pack_of_the_referring_database_hides_no_reference():
@@ -151,6 +185,7 @@ def test_packs_agree_with_a_model_of_all_references(seed, monkeypatch):
     monkeypatch.setattr(foreign, "OIDS_PER_STEP", 2)
     monkeypatch.setattr(foreign, "SAVE_INTERVAL_RECORDS", 2)
     rng, node = random.Random(seed), start()
+    apply(node.databases, create("c"))
     graph, referenced = {0: []}, set()
 
     def find_reachable() -> set[int]:
@@ -175,6 +210,11 @@ def test_packs_agree_with_a_model_of_all_references(seed, monkeypatch):
         node.write({0: []} | added)
         for _ in range(rng.randrange(4)):
             refer()
+        # The references that a copy into "c" has yet to write. The copy may end during the pack, or after it.
+        uncopied = rng.sample(sorted(graph), 3) if rng.random() < 0.5 else []
+        referenced.update(uncopied)
+        if has_copy := bool(uncopied):
+            commit_in(node, 3, make_record(), is_copied=True)
         start_pack(node)
         commits = rng.randrange(gc.MAX_CATCH_UP_ROUNDS // 2)
         while node.packer.has_work:
@@ -190,5 +230,12 @@ def test_packs_agree_with_a_model_of_all_references(seed, monkeypatch):
                 refer()
             elif choice < 0.6:
                 node.apply()
+            elif choice < 0.7 and uncopied:
+                commit_in(node, 3, make_record([uncopied.pop()]), is_copied=bool(uncopied))
+        if node.packer.problem:
+            assert has_copy and node.objects() == graph.keys()
+            commit_in(node, 3, make_record(uncopied))
+            start_pack(node, pack_id=rng.randbytes(16))
+            node.finish()
         assert node.objects() == find_reachable()
         graph = {oid: graph[oid] for oid in node.objects()}
