@@ -11,6 +11,7 @@ from raftstorage.node.engine.store.kv import Change
 from raftstorage.node.engine.types import ApplyResult
 from raftstorage.node.raft.types import Entry
 from raftstorage.proto import storage_pb2 as pb
+from raftstorage.proto.joint import JointPart
 
 
 class _Participant:
@@ -33,9 +34,10 @@ class _Participant:
             entry.index, commit, sequence
         )
 
-    def write(self, index: int, checked: CheckedCommit, changed_databases: int) -> ApplyResult:
-        joint_parts = changed_databases if changed_databases > 1 and checked.has_records else 0
-        result = self.engine.commits.write(index, checked, self._changes, joint_parts)
+    def write(self, index: int, checked: CheckedCommit, changed: list[_Participant]) -> ApplyResult:
+        """Commit this participant's transaction. `changed` lists the participants that change objects."""
+        joint_part = JointPart(changed.index(self), len(changed)) if len(changed) > 1 and self in changed else None
+        result = self.engine.commits.write(index, checked, self._changes, joint_part)
         self.engine.end_entry(self._changes, self._expired_id)
         return result
 
@@ -60,7 +62,7 @@ def stage_joint_commit(entry: Entry, engines: Mapping[int, Engine]) -> ApplyResu
     checks = [each.check(entry) for each in participants]
     passed = [each for each in checks if isinstance(each, CheckedCommit)]
     if len(passed) == len(named):
-        changed = sum(each.has_records for each in passed)
+        changed = [each for each, checked in zip(participants, passed, strict=True) if checked.has_records]
         results = [
             each.write(entry.index, checked, changed) for each, checked in zip(participants, passed, strict=True)
         ]

@@ -18,6 +18,7 @@ from raftstorage.client.backup.segment import (
     parse_frame,
 )
 from raftstorage.client.backup.stores import Corrupt, DirectoryStore
+from raftstorage.proto.joint import JointPart
 from raftstorage.proto.tids import Z64
 
 OIDS = [number.to_bytes(8) for number in range(8)]
@@ -30,6 +31,8 @@ def make_transactions(rng):
     transactions = {Z64: [PackEvent(TIDS[1], False, OidList(b""))]}
     for number, tid in enumerate(TIDS[2::2]):
         items = transactions[tid] = [TransactionHeader(tid, " p\n"[number % 3], *map(rng.randbytes, (0, 3, 9)))]
+        if number % 2:
+            items[0] = items[0]._replace(joint_part=JointPart(number % 3, 3))
         for oid in rng.sample(OIDS[1:-1], number % 6):
             data = rng.randbytes(rng.choice((0, 5, 200)))
             revision = Revision(oid, data, rng.choice((b"", TIDS[2])), rng.choice(blobs))
@@ -184,6 +187,12 @@ def test_an_index_entry_that_misses_its_record_is_corruption(tmp_path, target):
 def test_malformed_metadata_is_refused(metadata):
     with pytest.raises(ValueError):
         parse_frame(b"transaction 0000000000000001 %b\n" % metadata)
+
+
+@pytest.mark.parametrize("joint", [b"2", b"[2]", b"[0, 0]", b"[-1, 2]", b'[0, "2"]', b"[0, 4294967296]"])
+def test_a_malformed_part_of_a_joint_commit_is_refused(joint):
+    with pytest.raises(ValueError, match="joint commit"):
+        parse_frame(b'transaction 0000000000000001 {"joint": %b}\n' % joint)
 
 
 def test_a_negative_record_size_does_not_move_the_parser_back():
