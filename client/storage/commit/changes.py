@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterable, MutableMapping
 from typing import Protocol
 
-import BTrees.Length
 from raftstorage.client.cluster.calls.filling import require_not_filling
 from raftstorage.client.routing.payload import Record, SpooledRecords
 from raftstorage.client.storage.blob_staging import PendingBlobs
@@ -235,9 +234,11 @@ class Changes:
             is_excluded = record.base_serial <= Z64 or oid in self.checks or oid in self._undo_bases
             if record.data.startswith(COUNTER_PREFIX) and not is_excluded:
                 found.append(oid)
-        if found and not is_original_method(BTrees.Length.Length, "_p_resolveConflict"):
+        if not found:
             return []
-        return found[:MAX_COUNTERS]
+        from BTrees.Length import Length  # this loads every family of BTrees, which most commands never need
+
+        return found[:MAX_COUNTERS] if is_original_method(Length, "_p_resolveConflict") else []
 
     def offer_counters(self, oids: Iterable[bytes]) -> None:
         """Record that a leader may merge these counters. Until it says otherwise, the caller must reload them."""
