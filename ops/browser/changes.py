@@ -17,7 +17,7 @@ from raftstorage.ops.browser.btrees import MAX_COUNTED_LEAVES, children_of, is_t
 from raftstorage.ops.browser.diff import MAX_CHANGES, Change, diff_records, diff_text
 from raftstorage.ops.browser.source import NotFound, RecordReader, Revision, Source
 from raftstorage.ops.browser.values import NOTHING, ComparisonTooLarge, format_value
-from raftstorage.ops.inspection.pickle_reader import RecordSummary, Reference
+from raftstorage.ops.inspection.pickle_reader import RecordSummary, Reference, summarize
 from raftstorage.proto.tids import previous_tid
 
 TOO_LARGE = "The changes are too large to compare."
@@ -76,11 +76,29 @@ def list_group_revisions(
     return olds + [each for each in removed or () if each.oid.hex() not in written], news, removed is not None
 
 
-def group_records(before: RecordReader, after: RecordReader, oids: Sequence[str]) -> list[Group]:
-    """Divide all the records that a transaction has written into groups, in the transaction's order."""
+def find_plain_objects(transaction: Any) -> set[str]:
+    """Return the oids of the records that are certainly no BTree nodes. This loads no object.
+
+    Only its old revision can show that a record without a state belongs to an emptied subclass of a BTree.
+    """
+    summaries = ((each.oid, summarize(each.data)) for each in transaction if each.data)
+    return {
+        oid.hex()
+        for oid, record in summaries
+        if record.state is not None and not is_tree(record.class_name, record.state)
+    }
+
+
+def group_records(
+    before: RecordReader, after: RecordReader, oids: Sequence[str], plain: Container[str] = ()
+) -> list[Group]:
+    """Divide all the records that a transaction has written into groups, in the transaction's order.
+
+    The objects in `plain` are known to be no BTree nodes, and are not loaded.
+    """
     written = set(oids)
     links = {}
-    for oid in _prefetch(oids, before, after):
+    for oid in _prefetch([each for each in oids if each not in plain], before, after):
         if is_tree_node(oid, before, after):
             links[oid] = _list_links(_summarize(oid, before, after), written, before)
     connected = {nodes[0]: nodes for nodes in _group_nodes(links)}

@@ -10,7 +10,13 @@ from typing import Any
 
 from flask import render_template, request, url_for
 from raftstorage.client.cluster.calls.times import resolve_point
-from raftstorage.ops.browser.changes import MAX_COMPARED_RECORDS, Group, group_records, is_tree_node
+from raftstorage.ops.browser.changes import (
+    MAX_COMPARED_RECORDS,
+    Group,
+    find_plain_objects,
+    group_records,
+    is_tree_node,
+)
 from raftstorage.ops.browser.diff import MAX_CHANGES, Change, diff_text
 from raftstorage.ops.browser.history import Difference, History, compare
 from raftstorage.ops.browser.render import RenderedValue, ValueRenderer, format_timestamp
@@ -138,7 +144,8 @@ class HistoryPages:
         if len(oids) > MAX_COMPARED_RECORDS or is_packed(transaction):
             return [Group([oid]) for oid in self._source.list_written(transaction, first, count)], False
         before, after = (Snapshot(self._source, at) for at in (previous_tid(transaction.tid), transaction.tid))
-        return group_records(before, after, oids)[first : first + count], True
+        groups = group_records(before, after, oids, find_plain_objects(transaction))
+        return groups[first : first + count], True
 
     def _object_context(
         self, transaction: Any, now: Location, groups: Sequence[Group], *, is_grouped: bool

@@ -268,3 +268,18 @@ def test_a_deleted_last_key_of_a_tree_links_to_its_history(site, key, others):
     assert "No key follows it" in page.text
     assert ("No items" in page.text) == (not others)
     assert page.click(f"history of {key!r}").list_sections() == [("bob", ["-2"]), ("ada", ["+2"])]
+
+
+def test_a_transactions_page_loads_only_its_own_objects_and_the_btree_nodes(site, monkeypatch):
+    tree = OOBTree({number: Item("item") for number in range(1000)})
+    tid = site.commit("ada", lambda root: root.update(tree=tree))
+    page, loaded, load = site.browse(), set(), site.storage.loadBefore
+    monkeypatch.setattr(site.storage, "loadBefore", lambda oid, before: loaded.add(oid) or load(oid, before))
+    assert page.open(f"/transactions/{tid.hex()}").status == 200
+    assert len(loaded) < 300
+
+
+def test_an_emptied_subclass_of_a_btree_is_no_plain_object(site):
+    site.commit("ada", lambda root: root.update(tree=SmallTree(dict.fromkeys(range(20), 0))))
+    tid = site.commit("ada", lambda root: root["tree"].clear())
+    assert changes.find_plain_objects(source.Source(site.storage).get_transaction(tid)) == set()
