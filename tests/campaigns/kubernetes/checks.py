@@ -52,7 +52,7 @@ LANES = (
     },
     {
         "restore": recovery.check_restore,
-        "upgrade": features.check_upgrade,
+        "reused-values": features.check_reused_values,
         "outside": outside.check_outside,
         "certificate": operations.check_certificate,
         "strategies": rollouts.check_strategies,
@@ -74,8 +74,8 @@ UPGRADES = {"upgrade", *WITH_PREVIOUS_PLONE}
 #: The checks that need the Plone image.
 WITH_PLONE = {"plone", "replace-release", "machines", *WITH_PREVIOUS_PLONE}
 #: The checks that need the image of the previous release.
-WITH_PREVIOUS = {"upgrade", "rollouts", "shared-prometheus", "plaintext", "plaintext-single", *UPGRADES}
+WITH_PREVIOUS = {"reused-values", "rollouts", "shared-prometheus", "plaintext", "plaintext-single", *UPGRADES}
 #: The checks that need the S3 server.
 WITH_OBJECT_STORE = (
-    {"backup", "databases", "blob-store", "restore", "upgrade", "rollouts", "alerts"} | WITH_PLONE | UPGRADES
+    {"backup", "databases", "blob-store", "restore", "reused-values", "rollouts", "alerts"} | WITH_PLONE | UPGRADES
 )

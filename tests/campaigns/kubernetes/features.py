@@ -124,7 +124,7 @@ def check_blob_store(objects: Release) -> None:
     tiered.uninstall()
 
 
-def check_upgrade(objects: Release) -> None:
+def check_reused_values(objects: Release) -> None:
     """A release of the previous version upgrades with its old values, while an application commits."""
     release = Release(objects.machine, "aged")
     chart = images.extract_previous(release.directory / "previous") / "helm" / "raftstorage"
