@@ -95,7 +95,7 @@ class Lab(Machines):
         environment = self.directory / "admin-venv"
         self.run(
             f"{sys.executable} -m venv {environment} && cd {self.release} && {environment}/bin/pip install -q "
-            f"--upgrade --isolated --no-index -f {self._wheels} -c {NODE_VERSIONS} '.[{','.join(EXTRAS)},zodb]'"
+            f"--upgrade --isolated --no-index -f {self._wheels} -c {NODE_VERSIONS} '.[{','.join(EXTRAS)}]'"
         )
         self._programs = environment / "bin"
 

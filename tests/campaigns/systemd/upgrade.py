@@ -7,7 +7,7 @@ import time
 from tests.campaigns.systemd import procedures
 from tests.campaigns.systemd.lab import Lab
 from tests.campaigns.systemd.machines import ALL_NODES, require
-from tests.campaigns.systemd.manual import OPERATIONS, ROOT
+from tests.campaigns.systemd.manual import ADMIN_SCRIPT, OPERATIONS, ROOT
 from tests.campaigns.systemd.plone import PloneSite
 
 PACKAGE = "lib/python3*/site-packages/raftstorage"
@@ -18,11 +18,10 @@ def require_installed(lab: Lab, login: str, environment: str, release: str) -> N
 
 
 def prepare_upgrade(site: PloneSite) -> None:
-    """Test the backup, and replace the admin machine's files. From here on, the new manual applies."""
+    """Test the backup, and check the status. From here on, the new manual applies."""
     lab = site.machines
     require_installed(lab, "plone@site", "venv", "old")
     lab.checkout = ROOT
-    procedures.save_admin_files(lab)
     lab.run_as_admin("raftstorage backup try $(backup_location); raftstorage status --cluster $nodes --strict")
 
 
@@ -43,10 +42,11 @@ def upgrade_nodes(site: PloneSite) -> None:
 
 
 def upgrade_programs(site: PloneSite) -> None:
-    """Upgrade the admin machine and Plone, which keeps its blob cache."""
+    """Upgrade the admin machine, which keeps its settings, and Plone, which keeps its blob cache."""
     lab = site.machines
     with site.editing():
         lab.install_admin()
+        lab.save("admin.sh", (ROOT / ADMIN_SCRIPT).read_text())
         site.install_raftstorage()
     require_installed(lab, "plone@site", "venv", "new")
     site.stop()
