@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import socket
 import ssl
+import time
 from collections.abc import Callable
 
 from tests.campaigns.systemd import failover, procedures, replica, upgrade
@@ -105,9 +106,20 @@ def allow_directory(site: PloneSite) -> None:
         lab.run_as_admin("wait_until_healthy; as_node 1 backup try $(backup_location)")
 
 
+def save_image(site: PloneSite) -> None:
+    """Set `backup-image`, and move the daily jobs to the present. The test restore must upload a base image."""
+    lab, started = site.machines, time.time()
+    set_option(lab, "backup-image", "true")
+    set_option(lab, "upkeep-time", time.strftime('"%H:%M"', time.gmtime(started + 60)))
+    with site.editing():
+        lab.run_as_admin(*read_blocks(OPERATIONS, "Change an option"))
+        # A job can become due while the rolling restart has stopped a node. Its retry must succeed.
+        procedures.wait_for_jobs(lab, started, "backup-try", max_failures=1)
+
+
 def restore(site: PloneSite) -> None:
-    """Restore the whole cluster, directly after its last commit."""
-    procedures.restore(site)
+    """Restore the whole cluster, directly after its last commit. Only a bucket has a base image."""
+    procedures.restore(site, from_image=bool(site.machines.store_variables))
     metrics = site.machines.fetch_metrics(1)
     require("\nraftstorage_node_unplanned_starts 0" in metrics, "the restore counts as a crash")
 
@@ -132,6 +144,7 @@ def list_steps(lab: Lab) -> list[Callable[[PloneSite], None]]:
         procedures.replace_machine,
         procedures.recover,
         replica.count_reads,
+        *[save_image] * lab.has_bucket,
         restore,
         replica.count_reads,
         procedures.pack,

@@ -145,15 +145,18 @@ def recover(site: Site) -> None:
         wait_for_jobs(machines, adopted_after, "backup", max_failures=math.inf)
 
 
-def restore(site: Site) -> None:
+def restore(site: Site, *, from_image: bool = False) -> None:
     """Restore the whole cluster, directly after its last commit."""
     machines = site.machines
     save, restore_first, start, delete_cache = read_blocks(OPERATIONS, "Restore the cluster")
     old = require_three_voters(machines)
     site.upload()
     site.stop()
-    for commands in (save, restore_first, start):
-        machines.run_as_admin(commands)
+    machines.run_as_admin(save)
+    output = machines.run_as_admin(restore_first)
+    has_used_image = "restoring from the image" in output and "restoring from the segments" not in output
+    require(has_used_image == from_image, f"the restore has used the wrong source: {output[-1000:]}")
+    machines.run_as_admin(start)
     require(require_three_voters(machines) != old, "the old database is still running")
     site.run(delete_cache)
     site.start(read_variables())
