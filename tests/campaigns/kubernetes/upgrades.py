@@ -169,7 +169,7 @@ class ApplicationRelease(PreviousRelease):
         #: The number of acknowledged commits of each application.
         self._commits: dict[str, int] = {}
         self.save_values("# the retention policy")
-        *_, create_keys = self.read_block("secret generic backup-keys").split("\n", 2)
+        _, create_keys = self.read_block("secret generic backup-keys").split("\n", 1)
         _, install, test = self.read_block("helm test objects").splitlines()
         self.type_commands(f"{create_keys}\n{install} {SMALL} -f values.yaml {options}\n{test}")
 
