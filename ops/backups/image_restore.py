@@ -7,7 +7,7 @@ from contextlib import contextmanager
 from pathlib import Path
 from typing import NamedTuple
 
-from raftstorage.client.backup.set_index import get_set_id
+from raftstorage.client.backup.set_index import get_set_id, open_enclosing_store
 from raftstorage.client.backup.stores import BackupError, Store
 from raftstorage.ops.backups.backup_set import RestorePoint
 from raftstorage.ops.backups.images import Image, ImageUnusable, download_image, read_image, require_continued
@@ -37,11 +37,11 @@ def plan_restore(sources: Sequence[RestorePoint]) -> ImagePlan | None:
     Raises ImageUnusable if the image does not fit, and another BackupError if it cannot be read.
     """
     store = sources[0].archive.store
-    if get_set_id(store):
-        raise ImageUnusable("a named database is restored on its own")
-    image = read_image(store)
+    image = read_image(open_enclosing_store(store))
     if image is None:
         return None
+    if get_set_id(store):
+        raise ImageUnusable("a named database is restored on its own")
     by_id = {get_set_id(each.archive.store): each for each in sources[1:]} | {"": sources[0]}
     if any(each.id not in by_id for each in image.databases):
         raise ImageUnusable("it has a database that this restore does not want")

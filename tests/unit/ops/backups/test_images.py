@@ -116,6 +116,12 @@ def test_an_image_is_used_only_if_all_of_it_is_wanted(site, options, commit, rea
     site.check(int("shop" in options), restored["1"], at)
 
 
+def test_a_restore_of_a_named_database_blames_no_image_if_the_backup_has_none(site):
+    shutil.rmtree(Path(site.location, "images"))
+    image, _ = site.restore("--storage", "shop")
+    assert image == {"used": False, "reason": "the backup has no image"}
+
+
 def test_two_restores_of_one_image_give_a_named_database_other_ids(site):
     (image, first), (_, second) = site.restore("--all"), site.restore("--all")
     assert image["used"] and not first["shop"].identities & second["shop"].identities
