@@ -49,8 +49,8 @@ def list_hooks(manifests: Manifests) -> list[str]:
 @pytest.mark.parametrize(
     ("old", "new", "refusal"),
     [
-        (PLAINTEXT, [], "1. Upgrade with --set insecure=true"),
-        (PLAINTEXT, OWN, "1. Upgrade with --set insecure=true"),
+        (PLAINTEXT, [], "1. Upgrade with --set insecure=true,tls.generate=true,"),
+        (PLAINTEXT, OWN, "1. Upgrade with --set insecure=true,tls.generate=true,"),
         (PLAINTEXT, [*BOTH, "image.tag=0.15.0"], "cannot generate certificates.*tls.generate=false"),
         ([*PLAINTEXT, "follow.site=there:1"], [*BOTH, "follow.site=there:1"], "follow.tlsSecretName"),
         (OWN, [], "--reset-then-reuse-values"),
