@@ -56,16 +56,15 @@ def check_plaintext(objects: Release, voters: int = 3) -> None:
     release = Release(objects.machine, f"open{voters}")
     chart = images.extract_previous(release.directory / f"previous-{release.name}") / "helm" / "raftstorage"
     values = f"--set image.tag={images.PREVIOUS_TAG},replicaCount={voters}"
-    release.sh(f"helm install {release.name} {chart} {SMALL} {values}")
+    release.sh(f"helm install {release.name} {chart} {SMALL} {values} --set insecure=true,tls.generate=false")
     release.wait_ready(voters)
     with release.writer(tls="") as plain:
         before = list_containers(release)
         for reuse in ("", "--reuse-values", "--reset-then-reuse-values"):
-            assert "1. Upgrade with --set insecure=true" in release.upgrade(
-                "--set image.tag=", reuse=reuse, fails=True
-            )
+            options = "--set image.tag=,insecure=false,tls.generate=true" if reuse else "--set image.tag="
+            assert "1. Upgrade with --set insecure=true" in release.upgrade(options, reuse=reuse, fails=True)
         assert "To enable TLS" in _run_rendered_check(release, voters)
-        first_step = "--set insecure=true,image.tag="
+        first_step = "--set insecure=true,tls.generate=true,image.tag="
         # The Job cannot run, because no machine matches.
         release.upgrade(
             f"{first_step} --set nodeSelector.machine=none,spreadVoters=false --timeout 15s", fails=True
