@@ -183,6 +183,22 @@ def _write_encrypted(home: Path) -> None:
         _run_command("backup", *backup, "--cluster", uri)
 
 
+# ---- A backup of two databases with a base image, and with later transactions ----------------------------
+
+
+def _write_imaged(home: Path) -> None:
+    backup = home / "imaged-backup"
+    with tempfile.TemporaryDirectory() as directory, LocalCluster(1, Path(directory)) as cluster:
+        _run_command("database", "create", "shop", "--cluster", cluster.addresses)
+        for key in ("in the image", "after the image"):
+            for name in ("1", "shop"):
+                with _open_transaction(f"{cluster.addresses}/{name}") as connection:
+                    connection.root[key] = client.Blob(f"{name}, {key}".encode() * 10_000)
+            _run_command("backup", backup, "--cluster", cluster.addresses, "--all")
+            if key == "in the image":
+                _run_command("backup", "try", backup, "--image")
+
+
 def archive_directories(home: Path) -> None:
     for directory in [path for path in home.iterdir() if path.is_dir()]:
         with tarfile.open(f"{directory}.tar.xz", "w:xz") as archive:
@@ -201,4 +217,5 @@ def write_samples(home: Path) -> None:
     _write_library(home)
     _write_hosting(home)
     _write_encrypted(home)
+    _write_imaged(home)
     archive_directories(home)

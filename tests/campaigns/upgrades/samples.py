@@ -87,7 +87,7 @@ def _write_killed_node(release: Release, home: Path) -> None:
     with MixedCluster(release, nodes=1, directory=home / "stopped") as cluster:
         _write(release, cluster, home / "killed-caches", "first")
         (export := home / "killed-export").mkdir()
-        arguments = "export", export / "Data.fs", "--blob-dir", export / "blobs", "--from", cluster.addresses
+        arguments = "export", export / "Data.fs", "--blob-dir", export / "blobs", "--cluster", cluster.addresses
         _run(release, "-c", COMMAND, *arguments)
         (home / "killed.json").write_text(_write(release, cluster, home / "killed-caches", "second"))
         cluster.pause(0)
@@ -111,7 +111,7 @@ def _write_sites(release: Release, home: Path) -> None:
             COMMAND,
             "follow",
             primary.addresses,
-            "--to",
+            "--cluster",
             secondary.addresses,
         ]
         with subprocess.Popen(command, env=release.add_to_environment()) as follower:
