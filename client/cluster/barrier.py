@@ -73,8 +73,7 @@ class ReadBarrier:
             return {self: b""}
         self._cluster.record_latency("read_barrier", started)
         tids: dict[object, bytes] = dict.fromkeys(rollback_counts, b"")
-        # PROTOCOL-2: a node of 0.16.0 returns no `other_tids`.
-        for (each, count), tid in zip(rollback_counts.items(), [point.last_tid, *point.other_tids], strict=False):
+        for (each, count), tid in zip(rollback_counts.items(), [point.last_tid, *point.other_tids], strict=True):
             if count == each._cluster.invalidations.accepted_rollback_count:
                 tids[each] = tid
         return tids

@@ -18,7 +18,6 @@ from typing import NamedTuple
 from raftstorage.client.cluster import Cluster
 from raftstorage.client.cluster.calls.blobs import discard_uploads
 from raftstorage.client.storage.commit.reservations import current_contender
-from raftstorage.proto import SPARE_UPLOADS_LEVEL
 from raftstorage.proto import storage_pb2 as pb
 
 #: How long uploads are kept. The retry first waits for its reservation, and then writes its blobs again.
@@ -60,8 +59,7 @@ class LostUploads:
             self._discard(contender)
             self._attempts[contender] = _LostAttempt(uploads, time.monotonic() + RETENTION_SECONDS)
             self._cluster.call_later(RETENTION_SECONDS + 1, self._discard_expired)
-            if self._cluster.limits.level >= SPARE_UPLOADS_LEVEL:
-                discard_uploads(self._cluster, [blob.upload_id for blob in kept], is_spare=True)
+            discard_uploads(self._cluster, [blob.upload_id for blob in kept], is_spare=True)
         return kept
 
     def take(self, paths: Mapping[bytes, Path]) -> dict[bytes, pb.Blob]:

@@ -79,7 +79,7 @@ async def connect_load(leader: str, load: Load) -> AsyncIterator[Callable[[float
         for _ in range(load.sessions + load.idle):
             session = _Session(await stack.enter_async_context(open_stream(leader, SESSION_METHOD, bytes)))
             hello = pb.Hello(protocol_version=PROTOCOL_VERSION, min_protocol_version=MIN_PROTOCOL_VERSION)
-            hello.client_id, hello.takes_pages, hello.catches_up = os.urandom(16).hex(), True, True
+            hello.client_id = os.urandom(16).hex()
             session.name = (await session.request(hello=hello)).welcome.session
             sessions.append(session)
         first = (await sessions[0].request(allocate_oids=pb.AllocateOids(count=load.writers))).oids.first

@@ -167,10 +167,10 @@ class BlobWorkload:
         )
         for oid in oids:
             ledger.add_carried_blob(work, oid, rng)
-        # The mock of an older node would also change the commits of the client's other threads.
+        # The mock of a low transaction limit would also change the commits of the client's other threads.
         replicas = [] if client.has_threads else client.replicas.table.connected()
-        older = [(each, each.max_carried_blob_bytes) for each in replicas if rng.random() < 0.15]
-        for replica, _ in older:  # a mock of an older release, for which the client uploads the blobs
+        limited = [(each, each.max_carried_blob_bytes) for each in replicas if rng.random() < 0.15]
+        for replica, _ in limited:  # a mock of a low transaction limit, under which the client uploads the blobs
             replica.max_carried_blob_bytes = 0
             for blob in work.carried.values():
                 ledger.carried.pop(blob.upload_id, None)
@@ -184,7 +184,7 @@ class BlobWorkload:
                 work, one_phase=rng.random() < 0.3, before_commit=lambda: ledger.expect_commit(work)
             )
         except Refused as refused:
-            is_reliable = not (older or work.uploads_blobs) or (
+            is_reliable = not (limited or work.uploads_blobs) or (
                 ledger.leads(refused.address) and not ledger.clocks_jump
             )
             if refused.failure.reason == pb.NO_UPLOAD and is_reliable:
@@ -192,9 +192,9 @@ class BlobWorkload:
             client.world.counts["carried blobs in conflicts"] += refused.failure.reason == pb.CONFLICT
             raise
         finally:
-            for replica, size in older:
+            for replica, size in limited:
                 replica.max_carried_blob_bytes = size
-        client.world.counts["carried blobs with older nodes" if older else "carried blobs"] += 1
+        client.world.counts["carried blobs under a low limit" if limited else "carried blobs"] += 1
         ledger.revisions.update({(oid, tid): blob.data for oid, blob in work.carried.items()})
 
     async def _upload(self) -> None:

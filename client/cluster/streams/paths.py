@@ -112,7 +112,7 @@ class PathSearch:
         if self._node_id and welcome.node_id != self._node_id:
             raise EOFError(f"node {self._node_id} has not accepted the session")
         self.lossy_path = self.lossy_path or path
-        if self._checks_packets and welcome.pings:
+        if self._checks_packets:
             start_step()
             ping = pb.Request(id=self._next_id(), ping=FULL_SIZE_PING)
             await stream.write(pb.RequestBatch(requests=[ping]))

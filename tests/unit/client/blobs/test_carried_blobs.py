@@ -251,5 +251,5 @@ def test_a_connection_sends_no_blobs_to_a_node_that_would_ignore_them(hosting):
     (replica,) = cluster.table.connected()
     call = commit_call(os.urandom(16), BodyWithBlobs(b"", (CarriedBlob(bytes(16), b"data", 0),)))
     assert cluster.post(replica.address, call).wait(None).HasField("failure")
-    replica.max_carried_blob_bytes = 0  # a mock of a proxy that has led the client to an older node
+    replica.max_carried_blob_bytes = 0  # a mock of a node with a low transaction limit, behind a proxy
     assert cluster.post(replica.address, call).wait(None) is None

@@ -150,7 +150,7 @@ def test_a_response_for_only_the_last_transaction_of_a_run_does_not_confirm_the_
 
 
 def test_a_commit_without_a_confirmation_proves_nothing_about_its_run(mock_begin, open_target):
-    """A mock of an older leader ignores a run, but finds the tid of the last transaction's predecessor."""
+    """A mock of a leader ignores a run, but finds the tid of the last transaction's predecessor."""
     other = MockSource(2)
     other.history[1].data = b"another record"
 

@@ -63,11 +63,10 @@ def change_leader(node: PackerNode) -> None:
     node.packer.became_ready()
 
 
-@pytest.mark.parametrize("level", [FOREIGN_REFERENCES_LEVEL - 1, FOREIGN_REFERENCES_LEVEL])
 @pytest.mark.parametrize("is_deferred", [False, True])
 @pytest.mark.parametrize("fields", [{}, {"unless_marked": False}, {"is_unreferenced": True}], ids=str)
-def test_only_an_explicit_request_collects_what_another_database_refers_to(level, is_deferred, fields):
-    node = start(level)
+def test_only_an_explicit_request_collects_what_another_database_refers_to(is_deferred, fields):
+    node = start()
     node.write({0: [], 1: [2], 2: [], 3: []})
     commit_in(node, 1, b".e an encrypted record eQ")
     commit_in(node, 1, make_record([1], weak=[3], padding=3 << 20))
@@ -78,8 +77,7 @@ def test_only_an_explicit_request_collects_what_another_database_refers_to(level
         node.subscribe("backup", node.engine.last_tid)
         node.packer.resume_deferred_pack()
     node.finish()
-    is_explicit = "unless_marked" in fields or (fields and level == FOREIGN_REFERENCES_LEVEL)
-    assert node.objects() == ({0} if is_explicit else {0, 1, 2})
+    assert node.objects() == ({0} if fields else {0, 1, 2})
 
 
 @pytest.mark.parametrize("fields", [{"unless_marked": False}, {"is_unreferenced": True}], ids=str)
@@ -110,7 +108,7 @@ def test_an_unfinished_copy_postpones_the_collection(level):
     assert node.objects() == {0, 1, 2} and "import or restore" in node.packer.problem
     is_recorded = level == FOREIGN_REFERENCES_LEVEL
     node.engine.packs.reload()
-    assert node.engine.pack.is_postponed == is_recorded, "older members must store the same state"
+    assert node.engine.pack.is_postponed == is_recorded, "an old log must replay to the same state"
     commit_in(node, 1, make_record([1]))
     if not is_recorded:
         node.write({0: []})

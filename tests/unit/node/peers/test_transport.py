@@ -120,7 +120,7 @@ def test_a_newer_stream_replaces_the_older() -> None:
 @pytest.mark.parametrize(
     ("first", "code", "message"),
     [
-        (hello(1, 2, protocol_version=99), grpc.StatusCode.UNIMPLEMENTED, "supports 99, node 2 supports 2"),
+        (hello(1, 2, protocol_version=99), grpc.StatusCode.UNIMPLEMENTED, "supports 99, node 2 supports"),
         (hello(1, 2, cluster_id="f" * 32), grpc.StatusCode.FAILED_PRECONDITION, "to cluster 'ffff"),
         (hello(1, 3), grpc.StatusCode.FAILED_PRECONDITION, "this is node 2"),
         (hello(0, 2), grpc.StatusCode.FAILED_PRECONDITION, "node id 0"),

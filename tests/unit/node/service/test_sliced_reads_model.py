@@ -93,7 +93,7 @@ def test_a_batch_load_agrees_with_single_loads_in_every_snapshot(rng):
         engine.packs.pack_step(1)
         tids |= {engine.last_tid, next_tid(engine.last_tid)}
         before = rng.choice(sorted(tids)[-20:])
-        request = pb.LoadMany(oids=oids, before=before, in_columns=True)
+        request = pb.LoadMany(oids=oids, before=before)
         records = finish(handlers.load_many(engine, request)).records
         revisions = zip(records.data, records.serials, records.next_serials, strict=True)
         found = dict(zip(records.oids, revisions, strict=True))

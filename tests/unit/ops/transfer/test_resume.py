@@ -366,7 +366,7 @@ def test_an_import_notices_that_objects_of_an_earlier_run_are_collected(tmp_path
         run_import(file, db_address)
 
 
-@pytest.mark.parametrize("how", ["during verification", "current revisions", "both sides packed", "older nodes"])
+@pytest.mark.parametrize("how", ["during verification", "current revisions", "both sides packed", "no position"])
 def test_an_import_is_not_incremental_after_the_target_has_collected(tmp_path, db_address, monkeypatch, how):
     monkeypatch.setattr(resume, "OVERLAP_TRANSACTIONS", 1)
     with opened(file := tmp_path / "Data.fs") as db:
@@ -375,8 +375,8 @@ def test_an_import_is_not_incremental_after_the_target_has_collected(tmp_path, d
             del connection.root()["a"]
         deletion = db.undoInfo()[0]
     source = file if how == "during verification" else f"file://{file}"  # a URI has no receipt
-    run = partial(run_import, source, db_address, current_only=how in ("current revisions", "older nodes"))
-    if how == "older nodes":  # a mock of nodes that do not count their packs
+    run = partial(run_import, source, db_address, current_only=how in ("current revisions", "no position"))
+    if how == "no position":  # a mock of a cluster that is read without a majority
         for module in ("transfer.clusters", "connect.ancestry"):
             monkeypatch.setattr(f"raftstorage.ops.{module}.read_position", lambda _: NO_POSITION)
     verify = copy.verify_copy
