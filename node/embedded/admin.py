@@ -13,6 +13,7 @@ from raftstorage.node.embedded.service import LocalService
 from raftstorage.node.membership.members import MembershipManager
 from raftstorage.node.monitoring.metrics import NodeMetrics
 from raftstorage.node.replica.driver import Driver
+from raftstorage.node.replica.erasure import ErasureParts
 from raftstorage.node.versions import VERSIONS
 from raftstorage.proto import admin_pb2 as pb
 from raftstorage.proto import admin_pb2_grpc
@@ -32,11 +33,13 @@ class EmbeddedAdminService(admin_pb2_grpc.AdminServicer):
         disk: DiskWatcher,
         storage: LocalService,
         metrics: NodeMetrics,
+        erasure: ErasureParts,
     ) -> None:
         self._node = driver, identity, members
         self._disk = disk
         self._storage = storage
         self._metrics = metrics
+        self._erasure = erasure
 
     @cached_property
     def _full_service(self) -> AdminService:
@@ -54,6 +57,7 @@ class EmbeddedAdminService(admin_pb2_grpc.AdminServicer):
             is_out_of_space=lambda: disk.level is not SpaceLevel.AMPLE,
             services={0: storage},
             memory=self._metrics.memory_bytes,
+            erasure=self._erasure,
         )
         return AdminService(*self._node, VERSIONS, sources)
 
@@ -62,6 +66,11 @@ class EmbeddedAdminService(admin_pb2_grpc.AdminServicer):
 
     async def Verify(self, request: pb.VerifyRequest, context: Any) -> AsyncIterator[pb.VerifyReport]:  # noqa: N802
         async with aclosing(self._full_service.Verify(request, context)) as reports:
+            async for report in reports:
+                yield report
+
+    async def Erase(self, request: pb.EraseRequest, context: Any) -> AsyncIterator[pb.EraseReport]:  # noqa: N802
+        async with aclosing(self._full_service.Erase(request, context)) as reports:
             async for report in reports:
                 yield report
 

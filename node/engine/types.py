@@ -181,6 +181,24 @@ class Pack:
         return self.unless_marked and not self.is_unreferenced
 
 
+class ErasureStep(NamedTuple):
+    """The progress of an erasure after one step.
+
+    Attributes:
+        phase: What the erasure is doing, for the command's output.
+        done: The number of finished items in this phase.
+        total: The number of all items in this phase, or 0 if it is unknown.
+        missing_bytes: If not 0, the step lacked this much disk space and did nothing. The next step repeats it.
+        is_bulk: Whether the step has kept the disk busy.
+    """
+
+    phase: str
+    done: int = 0
+    total: int = 0
+    missing_bytes: int = 0
+    is_bulk: bool = False
+
+
 class MarkProgress(NamedTuple):
     """How far garbage collection has progressed.
 

@@ -110,17 +110,18 @@ class Inspector:
         finally:
             self._snapshot_failures.pop(directory, None)
 
-    async def check_node(self) -> str:
+    async def check_node(self, is_thorough: bool = False) -> str:
         """Return what is corrupt on this node, or "" if it is intact. Raises CheckFailed.
 
         A finding marks the node. If the node is already marked, the check confirms or clears the mark.
+        For `is_thorough`, see `CheckRequest`.
         """
         marker, shared = self._marker, self._driver.databases.shared
         async with self.lock:
             with marker.hold_compactions():
                 store, version, was_marked = shared.store, marker.version, marker.is_set
                 try:
-                    damage = await self._find_damage(is_thorough=was_marked)
+                    damage = await self._find_damage(is_thorough=is_thorough or was_marked)
                 except CheckFailed:
                     self.access.report()
                     raise

@@ -26,10 +26,14 @@ InThread = Callable[[Callable[[], int | None]], Awaitable[int | None]]
 
 @dataclass(frozen=True, slots=True)
 class ReclaimGate:
-    """Each step of a reclamation holds `lock`. No step starts while `is_closed()`, as on a corrupt node."""
+    """Each step of a reclamation holds `lock`. No step starts while `is_closed()`, as on a corrupt node.
+
+    A reclamation holds `turn` throughout, and an erasure for each of its steps. So a reclamation goes first.
+    """
 
     lock: AbstractAsyncContextManager[object] = field(default_factory=nullcontext)
     is_closed: Callable[[], bool] = lambda: False
+    turn: AbstractAsyncContextManager[object] = field(default_factory=nullcontext)
 
 
 OPEN_GATE = ReclaimGate()
@@ -41,9 +45,11 @@ async def reclaim_forever(
     """Reclaim disk space whenever it is worthwhile, until cancelled. A failed write terminates the process."""
     while True:
         await asyncio.sleep(CHECK_INTERVAL_SECONDS)
-        if driver.databases.reclaimer.has_reclaimable_space and (
-            missing_bytes := await reclaim(driver, in_thread, gate)
-        ):
+        if not driver.databases.reclaimer.has_reclaimable_space:
+            continue
+        async with gate.turn:
+            missing_bytes = await reclaim(driver, in_thread, gate)
+        if missing_bytes:
             log.warning(
                 "not enough free disk space to compact the database: %d more bytes are needed", missing_bytes
             )

@@ -248,6 +248,11 @@ class Wal:
         """Return the index of the last entry in the segments up to `sequence`, or else the base index."""
         return self._index.last_before(sequence + 1, 0)
 
+    @property
+    def next_segment_bytes(self) -> int:
+        """The space that a new segment takes at once, unless its first write needs more."""
+        return min(self._segment_bytes, SEGMENT_GROWTH * self._current.size)
+
     def bytes_on_disk(self) -> int:
         """Return the total size of all segments, including preallocated space."""
         return sum(segment.size for segment in list(self._segments.values()))
@@ -484,7 +489,7 @@ class Wal:
                 self._files,
                 self._directory,
                 current.sequence + 1,
-                max(size or min(self._segment_bytes, SEGMENT_GROWTH * current.size), needed),
+                max(size or self.next_segment_bytes, needed),
                 state or self._hard_state,
                 base or self._base,
                 first_index,

@@ -88,7 +88,7 @@ class LinkedFiles:
         if self._last_file.hex() == previous_name:
             self._shared.store.blob_files.link_segment(LogSegment(path, name))
 
-    def _files_outside_log(self, store: KeyValueStore) -> dict[str, int]:
+    def list_files_outside_log(self, store: KeyValueStore) -> dict[str, int]:
         """Return the size, by name, of each linked file that is no longer part of the Raft log.
 
         The log entries in these files are applied and durable.
@@ -102,7 +102,7 @@ class LinkedFiles:
 
     def linked_bytes(self) -> int:
         """Return the total size of the linked files that are no longer part of the Raft log."""
-        return sum(self._files_outside_log(self._shared.store).values())
+        return sum(self.list_files_outside_log(self._shared.store).values())
 
     # ---- removal -------------------------------------------------------------------------------------
 
@@ -152,12 +152,12 @@ class LinkedFiles:
             applied_in_log = [bytes.fromhex(name) for name in sorted(self._postponed & self._applied_files)]
         # Choose the candidate files before scanning the references. All entries in the candidates are applied,
         # so no new reference to them can appear.
-        candidates = {bytes.fromhex(name): size for name, size in self._files_outside_log(store).items()}
+        candidates = {bytes.fromhex(name): size for name, size in self.list_files_outside_log(store).items()}
         for last in (False, True):
             if not (candidates or applied_in_log):
                 return
             used: Counter[bytes] = Counter()
-            for extents in _scan_extents(store):
+            for extents in scan_extents(store, EXTENTS_PER_STEP):
                 for _key, extent in extents:
                     used[extent.file] += extent.length
                 yield 0
@@ -171,12 +171,12 @@ class LinkedFiles:
                 candidates = {
                     file: size for file, size in candidates.items() if 0 < used[file] < size * MIN_USED_FRACTION
                 }
-                for extents in _scan_extents(store) if candidates else ():
+                for extents in scan_extents(store, EXTENTS_PER_STEP) if candidates else ():
                     self._copy_queue.extend(key for key, kept in extents if kept.file in candidates)
                     yield 0
 
 
-def _scan_extents(store: KeyValueStore) -> Iterator[list[tuple[tuple[str, bytes], FileExtent]]]:
+def scan_extents(store: KeyValueStore, batch_size: int) -> Iterator[list[tuple[tuple[str, bytes], FileExtent]]]:
     """Yield the file extents of all databases in batches, each extent with its family and key.
 
     No store iterator stays open between batches.
@@ -185,7 +185,7 @@ def _scan_extents(store: KeyValueStore) -> Iterator[list[tuple[tuple[str, bytes]
         start = b""
         while True:
             scan = BoundedScan(store, family)  # This runs in a worker thread, but an iterator holds the GIL.
-            items = list(itertools.islice(scan.forward(start), EXTENTS_PER_STEP))
+            items = list(itertools.islice(scan.forward(start), batch_size))
             if not (items or scan.paused_at):
                 break
             yield [((family, key), read_file_extent(key, sealed)) for key, sealed in items]

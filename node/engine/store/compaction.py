@@ -113,7 +113,9 @@ def reclaim_space(
     return _SpaceReclaimer(database, directory, step_bytes).run(small, large, emptied)
 
 
-class _SpaceReclaimer:
+class Compactor:
+    """Splits the keys of the database in `directory` into steps of manual compaction."""
+
     def __init__(self, database: rocksdict.Rdict, directory: Path, step_bytes: int) -> None:
         self._database = database
         self._directory = directory
@@ -124,16 +126,6 @@ class _SpaceReclaimer:
         self._compact_options.set_bottommost_level_compaction(
             rocksdict.BottommostLevelCompaction.force_optimized()
         )
-
-    def run(self, small: Sequence[Bounds], large: Sequence[Bounds], emptied: Sequence[Bounds]) -> Iterator[int]:
-        # Start with the large values, which free the most space for the least temporary space.
-        for ranges, value_bytes in ((large, MIN_BLOB_BYTES), (small, 0)):
-            for key_range in self._split(ranges, value_bytes):
-                if key_range.deleted > key_range.size * MIN_DELETED_FRACTION or any(
-                    first <= key_range.last and key_range.first <= last for first, last in emptied
-                ):
-                    yield self._compact(key_range)
-        yield from self._relocate_blobs(large)
 
     def _split(self, ranges: Sequence[Bounds], value_bytes: int = 0) -> list[KeyRange]:
         """Split the ranges into steps, omitting a range that has no tables."""
@@ -148,6 +140,24 @@ class _SpaceReclaimer:
     def _tables(self) -> list[Table]:
         names = ("level", "size", "start_key", "end_key", "num_entries", "num_deletions")
         return [Table(*(each[name] for name in names)) for each in self._database.live_files()]
+
+    def _blob_file_stats(self) -> tuple[int, int, int]:
+        """Return the total size of the blob files, the bytes of garbage in them, and the number of files."""
+        names = ("live-blob-file-size", "live-blob-file-garbage-size", "num-blob-files")
+        total, garbage, files = (int(self._database.property_int_value(f"rocksdb.{name}") or 0) for name in names)
+        return total, garbage, files
+
+
+class _SpaceReclaimer(Compactor):
+    def run(self, small: Sequence[Bounds], large: Sequence[Bounds], emptied: Sequence[Bounds]) -> Iterator[int]:
+        # Start with the large values, which free the most space for the least temporary space.
+        for ranges, value_bytes in ((large, MIN_BLOB_BYTES), (small, 0)):
+            for key_range in self._split(ranges, value_bytes):
+                if key_range.deleted > key_range.size * MIN_DELETED_FRACTION or any(
+                    first <= key_range.last and key_range.first <= last for first, last in emptied
+                ):
+                    yield self._compact(key_range)
+        yield from self._relocate_blobs(large)
 
     def _compact(self, key_range: KeyRange, moved: int = 0) -> int:
         """Compact a key range and return 0, or do nothing and return the number of free bytes that are missing.
@@ -187,9 +197,3 @@ class _SpaceReclaimer:
             total, garbage, files = self._blob_file_stats()
         if left != before:
             self._database.set_options({BLOB_GC_CUTOFF_OPTION: "0.0"})
-
-    def _blob_file_stats(self) -> tuple[int, int, int]:
-        """Return the total size of the blob files, the bytes of garbage in them, and the number of files."""
-        names = ("live-blob-file-size", "live-blob-file-garbage-size", "num-blob-files")
-        total, garbage, files = (int(self._database.property_int_value(f"rocksdb.{name}") or 0) for name in names)
-        return total, garbage, files

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Generator, Iterator, Sequence
 from concurrent.futures import Future
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, NamedTuple, Protocol
 
 from raftstorage.node.engine.store.blob_files import BlobFiles
-from raftstorage.node.engine.types import EngineError
+from raftstorage.node.engine.types import EngineError, ErasureStep
 
 
 class DeleteRange(NamedTuple):
@@ -127,6 +127,14 @@ class KeyValueStore(KeySpace, Protocol):
 
         A step may take seconds and may run in another thread, concurrently with other calls. It yields 0 on
         success, or the number of bytes of free disk space that were missing.
+        """
+
+    def rewrite_files(
+        self, spare_bytes: Callable[[], int], replaced: list[Path]
+    ) -> Generator[ErasureStep, None, None]:
+        """Like `reclaim_space`, but leave no deleted value in any file, and use at most `spare_bytes()` of disk.
+
+        Adds the old files to `replaced`. Each disappears once no read uses it.
         """
 
     def pause_compactions(self, is_paused: bool) -> None:
