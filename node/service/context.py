@@ -36,6 +36,7 @@ class NodeContext:
     share: ReadShare = DEFAULT_READ_SHARE
     origin: Callable[[Any], str] = lambda call: ""  # the host:port that a call comes from
     tracing: Tracing | None = None
+    founder_wait: Callable[[], float] = lambda: 0.0  # the seconds for which a new cluster still admits no client
     exclusive: bool = False  # see `Welcome.exclusive`
 
     @cached_property

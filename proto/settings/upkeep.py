@@ -24,6 +24,8 @@ UNRESOLVED = " (unresolved)"
 
 #: Holds the id of the process with which `raftstorage.ops.child` dies.
 PARENT_VARIABLE = "RAFTSTORAGE_PARENT_PID"
+#: Is set by a program that starts a node at an address that no other cluster can expect a member at.
+NO_FORMER_PEERS_VARIABLE = "RAFTSTORAGE_NO_FORMER_PEERS"
 #: Holds the number of the file descriptor that receives the reports.
 REPORT_VARIABLE = "RAFTSTORAGE_JOB_REPORT_FD"
 #: Holds the latest time, in Unix seconds, that the node trusted when it started the job.

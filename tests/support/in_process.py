@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 from collections.abc import Callable, Coroutine, Iterator
 from contextlib import closing, contextmanager
 from dataclasses import replace
@@ -14,6 +15,7 @@ from raftstorage.node.node import Node
 from raftstorage.node.options import NodeOptions
 from raftstorage.node.versions import FEATURE_LEVEL
 from raftstorage.ops.local import free_ports
+from raftstorage.proto.settings.upkeep import NO_FORMER_PEERS_VARIABLE
 
 T = TypeVar("T")
 #: Timeout for operations that take milliseconds on an idle machine.
@@ -30,6 +32,7 @@ class Nodes:
     def __init__(
         self, directory: Path, third: dict[str, Any] | None = None, count: int = 3, **options: Any
     ) -> None:
+        os.environ[NO_FORMER_PEERS_VARIABLE] = "1"  # for benchmarks and scripts, which have no conftest.py
         self._use = LoopRef()
         self.members = dict(enumerate((f"127.0.0.1:{port}" for port in free_ports(count)), 1))
         self.options = {

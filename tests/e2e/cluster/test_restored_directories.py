@@ -13,6 +13,7 @@ from raftstorage.client import ClientStorage
 from raftstorage.client.storage.errors import ClientDisconnected
 from raftstorage.ops.local import LocalCluster
 from raftstorage.proto import admin_pb2 as pb
+from raftstorage.proto.settings.upkeep import NO_FORMER_PEERS_VARIABLE
 from ZODB.POSException import ReadConflictError
 
 from tests.support.commands import ForkedCluster
@@ -222,6 +223,24 @@ def test_a_first_node_without_its_directory_exits_once_its_cluster_calls(tmp_pat
         cluster.kill(1)  # the message's way out
         with ServeProcess(tmp_path / "empty", "--listen", cluster.address(0)):
             ZODB.DB(ClientStorage(cluster.address(0), wait_timeout=SECONDS)).close()
+
+
+@pytest.mark.parametrize("how", ["--alone", "--member"])
+def test_a_first_node_without_its_directory_admits_no_client_before_its_cluster_calls(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, how: str
+) -> None:
+    with ForkedCluster(nodes=1, directory=tmp_path / "one") as cluster:
+        add_member(cluster)
+        assert cluster.stop(0) == 0
+        cluster.pause(1)
+        monkeypatch.delenv(NO_FORMER_PEERS_VARIABLE)
+        arguments = cluster.command(0)[5:] if how == "--member" else ["--listen", cluster.address(0)]
+        with ServeProcess(tmp_path / "empty", *arguments, founds=how == "--member") as empty:
+            empty.wait_until_ready()
+            with pytest.raises(ClientDisconnected):
+                ClientStorage(cluster.address(0), wait_timeout=0.3)
+            cluster.resume(1)
+            assert empty.wait_for_exit()[0] == 5
 
 
 def test_a_sole_initial_member_without_its_directory_exits_once_its_cluster_calls(tmp_path: Path) -> None:
