@@ -7,7 +7,7 @@ import tempfile
 import threading
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from typing import Self
 
@@ -52,7 +52,6 @@ from raftstorage.proto.util.text import format_size
 
 #: The store takes up to this multiple of its data while it is compacted.
 COMPACTION_FACTOR = 2
-SPACE_POLL_SECONDS = 0.1
 
 _EXPECTED_ERRORS = (BackupError, ClusterError, POSException.POSError, OSError)
 
@@ -218,27 +217,16 @@ def _require_room(needed: int, room: float, where: str) -> None:
 @contextmanager
 def _export_within_room(path: Path) -> Iterator[PrivateNode]:
     """Yield a node that exports its data. Raise _NoRoom if the disk runs short, where the node would wait."""
-    has_ended, is_short = threading.Event(), threading.Event()
-
-    def watch() -> None:
-        while not has_ended.wait(SPACE_POLL_SECONDS):
-            if measure_room(path.parent) < 0:
-                is_short.set()
-                node.kill()
-
-    watcher = threading.Thread(target=watch, name="raftstorage-image-space", daemon=True)
+    is_short = threading.Event()
     try:
-        with PrivateNode(path, ImageStep.EXPORT) as node:
-            watcher.start()
+        # The export runs while the node stops, so the watch must end after the node.
+        with ExitStack() as watch, PrivateNode(path, ImageStep.EXPORT) as node:
+            is_short = watch.enter_context(node.killing_when(lambda: measure_room(path.parent) < 0))
             yield node
     except _EXPECTED_ERRORS:
         if is_short.is_set():
             raise _NoRoom(f"it needs more free space in {tempfile.gettempdir()}") from None
         raise
-    finally:
-        has_ended.set()
-        if watcher.is_alive():
-            watcher.join()
 
 
 def _add_outcome(tested: Outcome, problem: str) -> Outcome:

@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+import logging
+import shutil
+import threading
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from functools import cache
 from pathlib import Path
 from typing import NamedTuple
 
@@ -11,10 +15,12 @@ from raftstorage.client.backup.set_index import get_set_id, open_enclosing_store
 from raftstorage.client.backup.stores import BackupError, Store
 from raftstorage.ops.backups.backup_set import RestorePoint
 from raftstorage.ops.backups.images import Image, ImageUnusable, download_image, read_image, require_continued
-from raftstorage.ops.backups.private_node import PrivateNode
+from raftstorage.ops.backups.private_node import PrivateNode, warn_of_wait
 from raftstorage.proto.databases import DEFAULT_DATABASE
 from raftstorage.proto.settings.images import IMAGE_DIRECTORY, ImageStep
 from raftstorage.proto.tids import Z64
+
+log = logging.getLogger(__name__)
 
 
 class ImagePlan(NamedTuple):
@@ -51,15 +57,60 @@ def plan_restore(sources: Sequence[RestorePoint]) -> ImagePlan | None:
 
 
 @contextmanager
-def open_image(store: Store, image: Image, path: Path) -> Iterator[PrivateNode]:
+def open_image(
+    store: Store, image: Image, path: Path, on_warning: Callable[[str], None] = warn_of_wait
+) -> Iterator[PrivateNode]:
     """Create the data directory `path` from an image, and yield its node. Raises BackupError or OSError."""
     download_image(store, image, path / IMAGE_DIRECTORY)
-    with PrivateNode(path, ImageStep.ADOPT) as node:
+    with PrivateNode(path, ImageStep.ADOPT, on_warning) as node:
         for database in image.databases:
             with node.connect(database.id or DEFAULT_DATABASE) as target:
                 if target.read_point() != database.last:
                     raise BackupError(f"its files do not end with the transaction {database.last.hex()}")
         yield node
+
+
+@contextmanager
+def open_yielding_image(
+    plan: ImagePlan, path: Path, estimate_segments: Callable[[], int]
+) -> Iterator[PrivateNode]:
+    """Like `open_image`, but raise ImageUnusable if the disk fills, and would fit a restore from the segments.
+
+    An image needs all later transactions, whereas the segments can omit what a later pack has removed. If they do
+    not fit either, the node keeps its work, and waits for space. `estimate_segments` runs in another thread.
+    """
+    estimate_once = cache(estimate_segments)
+    is_killed = threading.Event()
+    has_warned = False
+
+    def do_only_segments_fit() -> bool:
+        nonlocal has_warned
+        if (reserve := node.unmet_reserve) is None:
+            return False
+        with suppress(BackupError, OSError):  # without proof, the work is kept
+            if estimate_once() <= shutil.disk_usage(path).free + _measure_directory(path) - reserve:
+                return True
+        if not has_warned:
+            has_warned = True
+            warn_of_wait("a restore from the segments may not fit either")
+        return False
+
+    try:
+        with (
+            open_image(plan.store, plan.image, path, log.warning) as node,
+            node.killing_when(do_only_segments_fit) as is_killed,
+        ):
+            yield node
+    except Exception:
+        if is_killed.is_set():
+            raise ImageUnusable("with the transactions after it, it fills the disk") from None
+        raise
+
+
+def _measure_directory(path: Path) -> int:
+    """Return the disk space that deleting a directory frees. A file with several links counts once."""
+    blocks = {found.st_ino: found.st_blocks for found in map(Path.lstat, path.rglob("*"))}
+    return 512 * sum(blocks.values())
 
 
 def name_databases(node: PrivateNode, plan: ImagePlan) -> None:

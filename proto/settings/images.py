@@ -4,6 +4,8 @@ from enum import StrEnum
 
 #: The subdirectory of the node's data directory that has the image's files.
 IMAGE_DIRECTORY = "image"
+#: Begins the line with which the node reports a full disk. The disk's reserve in bytes follows.
+FULL_DISK_REPORT = "full "
 
 
 class ImageStep(StrEnum):

@@ -205,7 +205,7 @@ def test_without_room_the_test_restore_passes_and_says_that_there_is_no_image(si
     else:
         rooms = iter([GIB] * (short == "during the restore"))
         monkeypatch.setattr(image_build, "measure_room", lambda _: next(rooms, -1))
-        monkeypatch.setattr(image_build, "SPACE_POLL_SECONDS", 0.001)
+        monkeypatch.setattr(private_node, "CONDITION_POLL_SECONDS", 0.001)
         monkeypatch.setattr(private_node, "CATALOG_ATTEMPT_SECONDS", 0.2)
     monkeypatch.setattr(image_build, "report_notice", notice := Mock())
     result = run_json("backup", "try", site.location, "--image")
