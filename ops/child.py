@@ -16,7 +16,7 @@ import sys
 from typing import Any
 
 from raftstorage.proto.settings.upkeep import PARENT_VARIABLE as PARENT_VARIABLE
-from raftstorage.proto.util.child_commands import build_python_command
+from raftstorage.proto.util.child_commands import build_python_command, build_python_environment
 
 _PR_SET_PDEATHSIG = 1
 
@@ -24,7 +24,7 @@ _PR_SET_PDEATHSIG = 1
 def spawn_module(module: str, *arguments: str, **options: Any) -> subprocess.Popen[Any]:
     """Run `module` in a new session, until the calling thread exits at the latest. `options` are for Popen."""
     command = build_python_command("-m", "raftstorage.ops.child", module, *arguments)
-    environment = os.environ | {PARENT_VARIABLE: str(os.getpid())}
+    environment = build_python_environment() | {PARENT_VARIABLE: str(os.getpid())}
     return subprocess.Popen(command, env=environment, start_new_session=True, **options)
 
 

@@ -13,7 +13,7 @@ from typing import IO
 from raftstorage.node.datadir.identity import DirectoryError, acquire_lock
 from raftstorage.node.embedded.named_databases import refuse_database_name
 from raftstorage.node.service.settings import ServiceSettings
-from raftstorage.proto.util.child_commands import build_python_command
+from raftstorage.proto.util.child_commands import build_python_command, build_python_environment
 from raftstorage.proto.util.presence import exists
 from raftstorage.proto.util.threads import get_unpatched
 
@@ -103,7 +103,6 @@ def _spawn(path: Path, limits: ServiceSettings, mode: str) -> IO[str]:
         "-m", "raftstorage.node.embedded", str(path), mode, *sizes, python=_python_executable()
     )
     command += filter(None, [limits.blob_store])
-    modules = os.pathsep.join(str(Path(each).absolute()) for each in sys.path if each)
     # `subprocess` is not usable under gevent: the original module depends on functions that gevent patches, and
     # gevent's version works only in the main thread.
     spawn, wait, close = (
@@ -118,7 +117,7 @@ def _spawn(path: Path, limits: ServiceSettings, mode: str) -> IO[str]:
         ]
         # Some Python builds do not support `setsid=True`, so the daemon calls setsid itself. Until then, a
         # separate process group shields it from a Ctrl-C that is meant for the application.
-        pid = spawn(command[0], command, os.environ | {"PYTHONPATH": modules}, file_actions=streams, setpgroup=0)
+        pid = spawn(command[0], command, build_python_environment(), file_actions=streams, setpgroup=0)
     except BaseException:
         close(reading)
         raise

@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-import os
 import subprocess
-import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
-from pathlib import Path
 
-from raftstorage.proto.util.child_commands import build_python_command
+from raftstorage.proto.util.child_commands import build_python_command, build_python_environment
 
 _spare_processes: list[subprocess.Popen[bytes]] = []
 
@@ -18,15 +15,13 @@ def take_process() -> subprocess.Popen[bytes]:
     """Return a process that waits for its arguments, as `node/private_launcher.py` describes."""
     if _spare_processes:
         return _spare_processes.pop()
-    # A launcher script, such as buildout's, may have extended `sys.path`.
-    modules = os.pathsep.join(str(Path(each).absolute()) for each in sys.path if each)
     return subprocess.Popen(
         build_python_command("-m", "raftstorage.node.private_launcher"),
         bufsize=0,
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
-        env=os.environ | {"PYTHONPATH": modules},
+        env=build_python_environment(),
         start_new_session=True,  # Ctrl-C must reach only this process
     )
 

@@ -19,7 +19,7 @@ from raftstorage.proto.settings.node_command import NodeCommand, node_command
 from raftstorage.proto.settings.node_flags import Group
 from raftstorage.proto.settings.node_settings import VARIABLE_PREFIX, apply_settings, find_value
 from raftstorage.proto.sites import is_backup
-from raftstorage.proto.util.child_commands import build_python_command
+from raftstorage.proto.util.child_commands import build_python_command, build_python_environment
 from typer.core import TyperCommand
 
 DEFAULT_LISTEN_ADDRESS = "127.0.0.1:7441"
@@ -105,6 +105,7 @@ def exec_node(args: Sequence[str]) -> NoReturn:
 
 def _exec_node_program(args: Sequence[str]) -> NoReturn:
     # `args` already include the options from these variables.
-    environment = {name: value for name, value in os.environ.items() if not name.startswith(VARIABLE_PREFIX)}
+    inherited = build_python_environment()
+    environment = {name: value for name, value in inherited.items() if not name.startswith(VARIABLE_PREFIX)}
     sys.stdout.flush()
     os.execve(sys.executable, build_python_command("-m", "raftstorage.node", *args), environment)  # noqa: S606

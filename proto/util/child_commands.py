@@ -1,8 +1,20 @@
-"""The command line of every Python process that RaftStorage starts."""
+"""The command line and the environment of every Python process that RaftStorage starts."""
 
 from __future__ import annotations
 
+import os
 import sys
+from itertools import chain
+from pathlib import Path
+
+from raftstorage.proto.util.extras import EXTRA_MODULES
+
+#: The modules of RaftStorage and of its dependencies, apart from those of the extras.
+_REQUIRED_MODULES = (
+    "BTrees", "google.protobuf", "google_crc32c", "grpc", "hpack", "jinja2", "persistent", "prometheus_client",
+    "raftstorage", "rich", "transaction", "typer", "typing_extensions", "uvloop", "zc.lockfile", "ZConfig", "ZODB",
+    "zodbpickle", "zope.interface",
+)  # fmt: skip
 
 
 def build_python_command(*arguments: str, python: str = "") -> list[str]:
@@ -11,3 +23,44 @@ def build_python_command(*arguments: str, python: str = "") -> list[str]:
     Without `-P`, a file such as `secrets.py` in the working directory would replace the module of that name.
     """
     return [python or sys.executable, "-P", *arguments]
+
+
+def build_python_environment() -> dict[str, str]:
+    """Return this process's variables, with its `sys.path` as PYTHONPATH.
+
+    A launcher script, such as buildout's, may have extended `sys.path`. The working directory is omitted for the
+    same reason as in `build_python_command`, unless it has RaftStorage or a dependency, or PYTHONPATH names it.
+    """
+    try:
+        paths = _list_search_paths(Path.cwd())
+    except FileNotFoundError:  # the working directory was deleted
+        paths = [each for each in map(Path, sys.path) if each.is_absolute()]
+    # PYTHONPATH cannot quote its separator.
+    names = [str(path) for path in paths if os.pathsep not in str(path)]
+    return os.environ | {"PYTHONPATH": os.pathsep.join(names)}
+
+
+def _list_search_paths(working_directory: Path) -> list[Path]:
+    paths = [working_directory / each for each in sys.path]
+    chosen = filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))
+    if any(_is_same_directory(Path(each), working_directory) for each in chosen):
+        return paths
+    if _has_supplied_dependency(working_directory):
+        return paths
+    return [path for path in paths if not _is_same_directory(path, working_directory)]
+
+
+def _has_supplied_dependency(directory: Path) -> bool:
+    """Return whether RaftStorage or a dependency was imported through `directory` as an entry of `sys.path`."""
+    for name in chain(_REQUIRED_MODULES, *EXTRA_MODULES.values()):
+        file = getattr(sys.modules.get(name), "__file__", None)
+        if file is None:
+            continue
+        location = Path(file).parent if Path(file).stem == "__init__" else Path(file)
+        if _is_same_directory(location.parents[name.count(".")], directory):
+            return True
+    return False
+
+
+def _is_same_directory(first: Path, second: Path) -> bool:
+    return os.path.realpath(first) == os.path.realpath(second)
