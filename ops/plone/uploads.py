@@ -9,16 +9,19 @@ never stored, and the client's next HEAD request would take it for stored.
 
 from __future__ import annotations
 
+import ast
+import hashlib
+import inspect
 import logging
 import os
 import shutil
+import textwrap
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from contextvars import ContextVar
 from functools import cache
-from importlib.metadata import PackageNotFoundError, version
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 from uuid import uuid4
 from wsgiref.types import StartResponse, WSGIApplication, WSGIEnvironment
 
@@ -26,8 +29,9 @@ from raftstorage.client.zodb.wrapping import wrap_method
 
 log = logging.getLogger(__name__)
 
-#: The releases of plone.restapi whose private methods `python -m tests.campaigns.plone.agency` has tested.
-TESTED_RESTAPI_VERSIONS = ("10.0",)
+#: The `compute_fingerprint` of each `TUSUpload` that `python -m tests.campaigns.plone.agency` has tested.
+#: The class is the same in plone.restapi 9.13 to 10.3.
+TESTED_FINGERPRINTS = frozenset({"0957904a88b8ca6b"})
 #: JPEG and TIFF. Plone rotates such a photo inside its blob's file, so each attempt needs a copy.
 _PHOTO_SIGNATURES = (b"\xff\xd8", b"II", b"MM")
 
@@ -100,28 +104,44 @@ def _write_part(original: Callable[..., None], upload: Any, *arguments: Any, **k
         completed[upload.uid].create_link()
 
 
-@cache
-def _wrap_uploads() -> None:
-    from plone.restapi.services.content.tus import TUSUpload
+def compute_fingerprint(source: str) -> str:
+    """Return a hash of Python code, which ignores its comments, docstrings and formatting."""
+    tree = ast.parse(textwrap.dedent(source))
+    for node in ast.walk(tree):
+        if isinstance(node, ast.ClassDef | ast.FunctionDef) and ast.get_docstring(node) is not None:
+            del node.body[0]
+    return hashlib.sha256(ast.unparse(tree).encode()).hexdigest()[:16]
 
-    wrap_method(TUSUpload, "metadata", _read_metadata)
-    wrap_method(TUSUpload, "write", _write_part)
+
+def _find_upload_class() -> type:
+    """Return plone.restapi's `TUSUpload`. Raises LookupError unless it has the code that the filter relies on."""
+    try:
+        from plone.restapi.services.content.tus import TUSUpload
+
+        fingerprint = compute_fingerprint(inspect.getsource(TUSUpload))
+    except (ImportError, OSError) as error:
+        raise LookupError(f"it cannot read the class TUSUpload of plone.restapi ({error})") from None
+    if fingerprint not in TESTED_FINGERPRINTS:
+        raise LookupError(f"it was not tested with the class TUSUpload of this plone.restapi ({fingerprint})")
+    return cast(type, TUSUpload)
+
+
+@cache
+def _wrap_uploads(upload_class: type) -> None:
+    wrap_method(upload_class, "metadata", _read_metadata)
+    wrap_method(upload_class, "write", _write_part)
 
 
 def make_filter(application: WSGIApplication, global_conf: Mapping[str, str]) -> WSGIApplication:
     """Wrap Zope, unless its plone.restapi is untested. This is the entry point `egg:raftstorage#uploads`."""
     try:
-        installed = version("plone.restapi")
-    except PackageNotFoundError:
-        installed = "(not installed)"
-    if ".".join(installed.split(".")[:2]) not in TESTED_RESTAPI_VERSIONS:
+        _wrap_uploads(_find_upload_class())
+    except LookupError as reason:
         log.warning(
-            "raftstorage#uploads has no effect, because it was not tested with plone.restapi %s. A resumable "
-            "upload that conflicts fails with 404",
-            installed,
+            "raftstorage#uploads has no effect, because %s. A resumable upload that conflicts fails with 404",
+            reason,
         )
         return application
-    _wrap_uploads()
 
     def keep_uploads(environ: WSGIEnvironment, start_response: StartResponse) -> Iterable[bytes]:
         completed: dict[str, _CompleteUpload] = {}

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import inspect
 import json
 import os
 import sys
@@ -35,8 +36,9 @@ def upload_class(tmp_path, monkeypatch):
     MockUpload.filepath.write_bytes(b"first ")
     MockUpload.description.write_text('{"length": 10}')
     monkeypatch.setitem(sys.modules, "plone.restapi.services.content.tus", SimpleNamespace(TUSUpload=MockUpload))
-    monkeypatch.setattr(uploads, "version", lambda _: "10.0.4")
-    uploads._wrap_uploads.cache_clear()
+    monkeypatch.setattr(
+        uploads, "TESTED_FINGERPRINTS", {uploads.compute_fingerprint(inspect.getsource(MockUpload))}
+    )
     return MockUpload
 
 
@@ -82,7 +84,7 @@ def test_a_retry_has_all_parts_and_no_file_stays(upload_class, tmp_path, outcome
     assert list(tmp_path.iterdir()) == []
 
 
-@pytest.mark.parametrize("lacks", ["hard links", "a tested release"])
+@pytest.mark.parametrize("lacks", ["hard links", "tested code", "plone.restapi"])
 @pytest.mark.parametrize(("outcomes", "expected"), [(["stored"], b"first last"), (["conflict", "stored"], 404)])
 def test_uploads_otherwise_behave_as_without_the_filter(upload_class, monkeypatch, lacks, outcomes, expected):
     def refuse(*_):
@@ -90,8 +92,10 @@ def test_uploads_otherwise_behave_as_without_the_filter(upload_class, monkeypatc
 
     if lacks == "hard links":
         monkeypatch.setattr(os, "link", refuse)
+    elif lacks == "tested code":
+        monkeypatch.setattr(uploads, "TESTED_FINGERPRINTS", {uploads.compute_fingerprint("class Other: ...")})
     else:
-        monkeypatch.setattr(uploads, "version", lambda _: "10.1.0")
+        monkeypatch.setitem(sys.modules, "plone.restapi.services.content.tus", None)
     assert send_last_part(upload_class, outcomes) == expected
     assert list(Path(upload_class.filepath).parent.iterdir()) == []
 
@@ -104,3 +108,19 @@ def test_a_photo_that_an_attempt_has_rotated_is_stored_as_uploaded(upload_class)
 def test_an_unfinished_upload_stays(upload_class):
     uploads.make_filter(lambda *_: upload_class().write(b"more"), {})({}, None)
     assert upload_class.filepath.read_bytes() == b"first more"
+
+
+def test_only_a_change_of_behaviour_makes_code_untested():
+    tested = uploads.compute_fingerprint("class Upload:\n  def write(self): return open(self.path, 'ab')")
+    reformatted = '''
+        class Upload:
+            """An upload."""
+
+            def write(self):  # appends
+                """Open the file."""
+                return open(
+                    self.path, "ab",
+                )
+    '''
+    assert uploads.compute_fingerprint(reformatted) == tested
+    assert uploads.compute_fingerprint(reformatted.replace('"ab"', '"wb"')) != tested
