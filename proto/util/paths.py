@@ -34,3 +34,8 @@ def expand_path(text: str, base: Path = Path()) -> Path:
                 "path without them, or create the directory first if that is its real name"
             )
     return path
+
+
+def expand_home(text: str) -> str:
+    """Apply `expand_path` to a text that starts with `~`, and return any other text unchanged."""
+    return str(expand_path(text)) if text.startswith("~") else text

@@ -5,6 +5,7 @@ from __future__ import annotations
 from contextlib import closing
 
 import pytest
+import raftstorage.client
 import ZConfig
 import ZODB
 import ZODB.config
@@ -66,3 +67,24 @@ def test_only_zodburi_takes_database_arguments(backup):
         assert db.database_name == "copy"
     with pytest.raises(ZConfig.DataConversionError, match="not a storage option: database_name"):
         open_section(f"backup:{backup}?database_name=copy")
+
+
+@pytest.mark.parametrize("open_db", [open_section, open_uri, raftstorage.client.open])
+@pytest.mark.parametrize("query", ["read_only=true&pack_gc=false", "blob_dir=~/blobs", "blob_dir="])
+def test_the_parameters_of_a_cluster_are_accepted(backup, tmp_path, monkeypatch, open_db, query):
+    (working_directory := tmp_path / "work").mkdir()
+    monkeypatch.chdir(working_directory)
+    monkeypatch.setenv("HOME", str(tmp_path))
+    with closing(open_db(f"backup:{backup}?{query}")) as db:
+        assert db.storage.isReadOnly()
+        assert read_file(ZODB.DB(db.storage)) == b"live"
+    assert list(working_directory.iterdir()) == []
+    assert (tmp_path / "blobs").exists() == ("~" in query)
+
+
+@pytest.mark.parametrize(
+    ("query", "reason"), [("read_only=false", "always read-only"), ("pack_gc=2", "pack_gc: ")]
+)
+def test_a_value_that_cannot_apply_is_refused(backup, query, reason):
+    with pytest.raises(ValueError, match=reason):
+        open_uri(f"backup:{backup}?{query}")

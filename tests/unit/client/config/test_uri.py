@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
+from unittest import mock
 
 import pytest
 import ZODB
@@ -10,6 +12,9 @@ import zodburi
 from raftstorage.client import Blob, ClientDisconnected, ClientStorage
 from raftstorage.client import open as open_database
 from raftstorage.client.config import uri
+from raftstorage.client.options import STORAGE_OPTIONS
+from raftstorage.ops.arguments.database import apply_uri
+from raftstorage.proto.transport.tls import TOKEN_VARIABLE
 
 
 @pytest.mark.integration
@@ -149,3 +154,26 @@ def test_open_accepts_options_together_with_a_uri(tmp_path: Path) -> None:
         with db.transaction() as connection:
             connection.root["picture"] = Blob(b"here")
     assert (tmp_path / "blobs").is_dir()
+
+
+def test_a_tilde_is_the_home_directory_in_every_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("HOME", str(tmp_path))
+    paths = [name for name, option in STORAGE_OPTIONS.items() if option.parse and option.is_valid(tmp_path)]
+    assert "blob_dir" in paths
+    query = "&".join(f"{name}=~/{name}" for name in (*paths, "name"))
+    options = uri.parse_storage_uri(f"raftstorage://one:1?{query}")[1]
+    assert options == {name: str(tmp_path / name) for name in paths} | {"name": "~/name"}
+
+
+@pytest.mark.integration
+def test_a_tilde_is_the_home_directory_in_an_embedded_uri(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("HOME", str(tmp_path))
+    zodburi.resolve_uri("raftstorage+embedded://~/data?blob_dir=~/blobs")[0]().close()
+    assert {each.name for each in tmp_path.iterdir()} == {"data", "blobs"}
+
+
+def test_a_tilde_is_the_home_directory_for_a_command(tmp_path: Path) -> None:
+    with mock.patch.dict(os.environ, HOME=str(tmp_path)):
+        apply_uri("raftstorage://one:1?tls=~/tls&token_file=~/token")
+        assert os.environ["RAFTSTORAGE_TLS"] == f"{tmp_path}/tls"
+        assert os.environ[TOKEN_VARIABLE] == f"{tmp_path}/token"
