@@ -23,7 +23,7 @@ from raftstorage.client.objects.records.btrees import find_inline_leaf
 from raftstorage.client.objects.records.field_defaults import release_defaults
 from raftstorage.client.objects.records.kinds import is_collection, is_index_node
 from raftstorage.client.zodb import POSException, blob
-from raftstorage.client.zodb.inline_values import HAS_INLINE_VALUES, detach_inline_values
+from raftstorage.client.zodb.wrappers.inline_values import HAS_INLINE_VALUES, detach_inline_values
 
 
 class ChangeSerializer:

@@ -20,7 +20,7 @@ from raftstorage.client.objects.interfaces import ObjectReader
 from raftstorage.client.objects.records.btrees import is_tree
 from raftstorage.client.storage.guards import is_btree_node
 from raftstorage.client.zodb import POSException
-from raftstorage.client.zodb.pickles import Pickler
+from raftstorage.client.zodb.records.pickles import Pickler
 from raftstorage.proto.tids import Z64
 
 #: The number of values to visit when searching for an object's path. This takes a few milliseconds.

@@ -40,7 +40,7 @@ from raftstorage.client.objects.records.field_defaults import embedded_fields, w
 from raftstorage.client.objects.records.serialize import Unpickler
 from raftstorage.client.storage.guards import is_btree_node, is_vetoed
 from raftstorage.client.zodb import Broken, POSException
-from raftstorage.client.zodb.pickles import Pickler, dumps
+from raftstorage.client.zodb.records.pickles import Pickler, dumps
 from raftstorage.proto.records import references as references_in
 from transaction.interfaces import NoTransaction
 

@@ -50,7 +50,7 @@ def shell(
     Uses IPython if it is installed. The working directory is added to the import path. If standard input is not a
     terminal, it is run as a script. Exits with status 1 if the script raises an exception.
     """
-    from raftstorage.client.zodb.barriers import without_barrier
+    from raftstorage.client.zodb.wrappers.barriers import without_barrier
 
     new_directory = None if read_only else _find_new_directory(addresses)
     if new_directory and not command and sys.stdin.isatty():

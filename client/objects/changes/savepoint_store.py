@@ -11,7 +11,7 @@ from typing import Any, NamedTuple
 from raftstorage.client.objects.changes.commit_plan import PendingRecord
 from raftstorage.client.objects.mvcc import Snapshot
 from raftstorage.client.zodb import POSException, blob
-from raftstorage.client.zodb.savepoint_blobs import BlobVersion
+from raftstorage.client.zodb.wrappers.savepoint_blobs import BlobVersion
 
 #: Savepoint records beyond this total size are moved from memory to a temporary file.
 MAX_MEMORY_BYTES = 1 << 20

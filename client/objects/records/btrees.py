@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from raftstorage.client.zodb.btree_leaves import is_tree_class
+from raftstorage.client.zodb.wrappers.btree_leaves import is_tree_class
 
 
 def is_tree(value: object) -> bool:

@@ -28,7 +28,7 @@ from weakref import WeakValueDictionary
 from persistent import Persistent
 from raftstorage.client.objects.records.kinds import is_collection
 from raftstorage.client.zodb import POSException, blob
-from raftstorage.client.zodb.pickles import Pickler
+from raftstorage.client.zodb.records.pickles import Pickler
 
 log = logging.getLogger(__name__)
 

@@ -28,7 +28,7 @@ from typing import Any
 from raftstorage.client.objects.interfaces import ObjectReader
 from raftstorage.client.objects.records.graph import load_record, read_placeholder_state
 from raftstorage.client.zodb import POSException
-from raftstorage.client.zodb.pickles import PROTOCOL, PeekableBytes
+from raftstorage.client.zodb.records.pickles import PROTOCOL, PeekableBytes
 from raftstorage.proto.records import may_have_attribute
 
 INDEXED = "__indexed__"

@@ -8,7 +8,7 @@ from raftstorage.client.objects.records.classes import ClassResolver
 from raftstorage.client.objects.records.graph import read_placeholder_state
 from raftstorage.client.objects.records.index_state import INDEX_MODULE, attributes_in
 from raftstorage.client.zodb import Broken, blob
-from raftstorage.client.zodb.btree_leaves import is_tree_class
+from raftstorage.client.zodb.wrappers.btree_leaves import is_tree_class
 from raftstorage.proto.records import RecordClass, may_have_attribute, record_class
 
 #: The attributes that the collections of all releases store.

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 from raftstorage.client.storage.errors import InvalidRequest
-from raftstorage.client.zodb.pickles import dumps
+from raftstorage.client.zodb.records.pickles import dumps
 from raftstorage.proto import MAX_METADATA_BYTES
 from raftstorage.proto import storage_pb2 as pb
 

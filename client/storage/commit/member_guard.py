@@ -12,7 +12,7 @@ from typing import Any, Protocol
 
 from raftstorage.client.routing.payload import Record
 from raftstorage.client.zodb import POSException
-from raftstorage.client.zodb.record_values import describe_value, read_attributes, read_pickles
+from raftstorage.client.zodb.records.record_values import describe_value, read_attributes, read_pickles
 from raftstorage.proto.records import may_be_indexed, references
 from raftstorage.proto.tids import Z64
 

@@ -18,7 +18,7 @@ from raftstorage.client.routing.payload import Record
 from raftstorage.client.storage.errors import conflict_error, zodb_errors
 from raftstorage.client.storage.history.undo import ConflictResolver
 from raftstorage.client.zodb import POSException
-from raftstorage.client.zodb.bucket_merge import merging_for_undo
+from raftstorage.client.zodb.merging.bucket_merge import merging_for_undo
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.records import RecordClass, record_class
 from raftstorage.proto.tids import Z64, next_tid

@@ -13,8 +13,8 @@ from typing import Any, Protocol
 from raftstorage.client.routing.payload import Record
 from raftstorage.client.storage.guards import is_transient
 from raftstorage.client.zodb import POSException
-from raftstorage.client.zodb.btree_leaves import is_tree_class
-from raftstorage.client.zodb.record_view import RecordView, find_imported_class
+from raftstorage.client.zodb.records.record_view import RecordView, find_imported_class
+from raftstorage.client.zodb.wrappers.btree_leaves import is_tree_class
 from raftstorage.proto.records import record_class
 
 #: A deeper tree is corrupt, and may contain a cycle.

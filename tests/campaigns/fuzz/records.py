@@ -20,8 +20,8 @@ from persistent.list import PersistentList
 from persistent.wref import WeakRef
 from raftstorage.client import open as open_database
 from raftstorage.client.memory import MemoryStorage
-from raftstorage.client.zodb.bucket_merge import MergeRefused, find_resolver
-from raftstorage.client.zodb.conflict_resolution import REFERENCES
+from raftstorage.client.zodb.merging.bucket_merge import MergeRefused, find_resolver
+from raftstorage.client.zodb.merging.conflict_resolution import REFERENCES
 from raftstorage.node.pack.gc import fast_references
 from raftstorage.ops.browser.values import format_value
 from raftstorage.ops.inspection.pickle_reader import load_plain, summarize
@@ -137,7 +137,7 @@ class BucketMerges(Harness):
     of the two transactions.
     """
 
-    modules = "client.zodb.bucket_merge", "client.zodb.value_comparison"
+    modules = "client.zodb.merging.bucket_merge", "client.zodb.merging.value_comparison"
     allowed_errors = ()  # `_merge` lists the errors that mean a conflict
     max_input_bytes = 41
     _CLASSES = OOBucket, OOBTree, IOBucket

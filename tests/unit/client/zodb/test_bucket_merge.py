@@ -17,9 +17,9 @@ import ZODB
 from BTrees.IOBTree import IOBTree, IOBucket, IOBucketPy
 from BTrees.OOBTree import OOBucket, OOBucketPy
 from raftstorage.client.memory import MemoryStorage
-from raftstorage.client.zodb import bucket_merge
-from raftstorage.client.zodb.bucket_merge import MergeRefused, find_resolver, merging_for_undo
-from raftstorage.client.zodb.conflict_resolution import REFERENCES
+from raftstorage.client.zodb.merging import bucket_merge
+from raftstorage.client.zodb.merging.bucket_merge import MergeRefused, find_resolver, merging_for_undo
+from raftstorage.client.zodb.merging.conflict_resolution import REFERENCES
 from ZODB.ConflictResolution import BadClass, PersistentReference
 from ZODB.POSException import ConflictError
 

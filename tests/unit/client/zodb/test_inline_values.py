@@ -10,7 +10,7 @@ from persistent import Persistent
 from persistent.mapping import PersistentMapping
 from raftstorage.client import BackupStorage, ClientStorage, MemoryStorage
 from raftstorage.client import open as open_database
-from raftstorage.client.zodb.inline_values import detach_inline_values
+from raftstorage.client.zodb.wrappers.inline_values import detach_inline_values
 
 
 @pytest.mark.parametrize("is_new", [True, False], ids=["new", "loaded"])

@@ -15,7 +15,7 @@ from persistent.mapping import PersistentMapping
 from persistent.wref import WeakRef
 from raftstorage.client import ClientStorage
 from raftstorage.client.cluster.calls import gc_marker
-from raftstorage.client.zodb.references import find_referenced_databases
+from raftstorage.client.zodb.records.references import find_referenced_databases
 from ZODB._compat import HIGHEST_PROTOCOL
 from ZODB.serialize import ObjectReader
 from zodbpickle import pickle as zodbpickle

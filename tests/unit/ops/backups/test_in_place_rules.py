@@ -12,7 +12,7 @@ from raftstorage.client.backup.stores import BackupError, Missing
 from raftstorage.client.cluster import Call
 from raftstorage.client.cluster.calls import gc_marker
 from raftstorage.client.errors import RequestRefused
-from raftstorage.client.zodb.pickles import dumps
+from raftstorage.client.zodb.records.pickles import dumps
 from raftstorage.ops.backups import in_place, in_place_plan
 from raftstorage.ops.backups.backup_set import RestorePoint
 from raftstorage.ops.backups.in_place_plan import PlanOutdated, RestorePlan

@@ -7,9 +7,14 @@ from collections.abc import Callable
 from io import BytesIO
 from typing import Any
 
-from raftstorage.client.zodb.bucket_merge import MergeRefused, find_resolver, mapping_kind, merges_with_itself
-from raftstorage.client.zodb.pickles import PROTOCOL
-from raftstorage.client.zodb.value_comparison import ReferenceFormat
+from raftstorage.client.zodb.merging.bucket_merge import (
+    MergeRefused,
+    find_resolver,
+    mapping_kind,
+    merges_with_itself,
+)
+from raftstorage.client.zodb.merging.value_comparison import ReferenceFormat
+from raftstorage.client.zodb.records.pickles import PROTOCOL
 from ZODB import ConflictResolution as zodb  # noqa: N813
 from ZODB.POSException import ConflictError
 

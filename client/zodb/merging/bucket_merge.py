@@ -19,7 +19,7 @@ from functools import lru_cache, partial
 from itertools import chain, pairwise, starmap
 from typing import Any
 
-from raftstorage.client.zodb.value_comparison import Comparer, Parts, ReferenceFormat
+from raftstorage.client.zodb.merging.value_comparison import Comparer, Parts, ReferenceFormat
 
 #: Takes the original state, the state that the other transaction committed, and the new state.
 Resolver = Callable[[Any, Any, Any], Any]

@@ -11,12 +11,12 @@ from contextlib import suppress
 from typing import Any
 
 from raftstorage.client.zodb import POSException
-from raftstorage.client.zodb.barriers import install_barrier_wrappers
-from raftstorage.client.zodb.btree_leaves import store_parents_of_new_leaves
-from raftstorage.client.zodb.caller import check_zodb_records_caller, record_zodb_caller
-from raftstorage.client.zodb.inline_values import protect_from_inline_values
 from raftstorage.client.zodb.known_classes import find_own_storage
-from raftstorage.client.zodb.savepoint_blobs import find_blob_file
+from raftstorage.client.zodb.wrappers.barriers import install_barrier_wrappers
+from raftstorage.client.zodb.wrappers.btree_leaves import store_parents_of_new_leaves
+from raftstorage.client.zodb.wrappers.caller import check_zodb_records_caller, record_zodb_caller
+from raftstorage.client.zodb.wrappers.inline_values import protect_from_inline_values
+from raftstorage.client.zodb.wrappers.savepoint_blobs import find_blob_file
 from raftstorage.client.zodb.wrapping import wrap_method
 from transaction import Transaction
 from ZODB.Connection import Connection, TmpStore

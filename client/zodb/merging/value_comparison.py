@@ -14,7 +14,7 @@ from io import BytesIO
 from types import BuiltinFunctionType, FunctionType, NoneType
 from typing import Any, NamedTuple
 
-from raftstorage.client.zodb.pickles import PROTOCOL, Pickler
+from raftstorage.client.zodb.records.pickles import PROTOCOL, Pickler
 
 #: A pickler's memo: the objects in a value by id, each with its position in the pickle. Numbers are left out.
 Parts = dict[int, tuple[int, Any]]

@@ -1,0 +1,1 @@
+"""Merges the conflicting states of an object, including the buckets of BTrees."""

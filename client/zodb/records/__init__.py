@@ -1,0 +1,1 @@
+"""Reads and writes the pickles in ZODB's records."""

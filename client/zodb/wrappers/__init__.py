@@ -1,0 +1,1 @@
+"""The methods of ZODB and `transaction` that the client replaces. `table.py` lists and installs them."""
