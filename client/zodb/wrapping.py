@@ -1,10 +1,12 @@
-"""Replaces methods of ZODB's classes."""
+"""Recognizes and replaces the methods of other packages' classes."""
 
 from __future__ import annotations
 
 import functools
 from collections.abc import Callable
 from typing import Any
+
+Method = Callable[..., Any]
 
 
 def is_original_method(owner: type, name: str) -> bool:

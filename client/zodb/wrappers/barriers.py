@@ -8,21 +8,18 @@ each occasion, the storages form a `BarrierGroup`, so that the databases of one 
 from __future__ import annotations
 
 import asyncio
-import functools
 import logging
 import sys
 import threading
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
-from importlib import import_module
 from typing import Any
 
 from raftstorage.client.errors import ClientDisconnected
 from raftstorage.client.zodb import stack
 from raftstorage.client.zodb.known_classes import find_own_storage
-from raftstorage.client.zodb.wrapping import wrap_method
-from transaction import Transaction, TransactionManager
+from raftstorage.client.zodb.wrapping import Method
 from transaction import manager as thread_manager
 from ZODB.Connection import Connection
 
@@ -56,16 +53,6 @@ is_without_barrier = ContextVar("is_without_barrier", default=False)
 _begins_next = ContextVar("begins_next", default=False)
 
 
-def install_barrier_wrappers() -> None:
-    databases = import_module("ZODB.DB")  # the package has a class of the same name
-    wrap_method(databases.DB, "__init__", _open_database)
-    wrap_method(databases.DB, "close", _close_database)
-    wrap_method(databases.ContextManager, "__enter__", _enter_transaction)
-    wrap_method(Connection, "open", _open_connection)
-    TransactionManager.begin = _wrap_begin(TransactionManager.begin)
-    Transaction.abort = _wrap_abort(Transaction.abort)
-
-
 @contextmanager
 def _enabled(flag: ContextVar[bool]) -> Iterator[None]:
     token = flag.set(True)
@@ -80,16 +67,12 @@ def without_barrier() -> AbstractContextManager[None]:
     return _enabled(is_without_barrier)
 
 
-def _open_database(original: Callable[..., None], /, *arguments: Any, **keywords: Any) -> None:
-    with without_barrier():
-        original(*arguments, **keywords)
+def wrap_database_init(original: Method) -> Method:
+    def open_database(database: Any, /, *arguments: Any, **keywords: Any) -> None:
+        with without_barrier():
+            original(database, *arguments, **keywords)
 
-
-def _close_database(original: Callable[..., None], database: Any) -> None:
-    if (storage := find_own_storage(getattr(database, "_mvcc_storage", None))) is not None:
-        storage._prepare_for_close()
-    with without_barrier():
-        original(database)
+    return open_database
 
 
 def _find_current_storage(connection: Any) -> Any:
@@ -107,21 +90,25 @@ def _list_synchronizers(manager: Any) -> list[Any]:
 # ---- open -------------------------------------------------------------------------------------------------------
 
 
-def _enter_transaction(original: Callable[..., Any], context: Any) -> Any:
-    with _enabled(_begins_next):
-        return original(context)
+def wrap_transaction_enter(original: Method) -> Method:
+    def enter_transaction(context: Any) -> Any:
+        with _enabled(_begins_next):
+            return original(context)
+
+    return enter_transaction
 
 
-def _open_connection(
-    original: Callable[..., None], connection: Any, transaction_manager: Any = None, delegate: bool = True
-) -> None:
-    if delegate and len(connection.connections) > 1:
-        with BarrierGroup(connection.connections.values()):
+def wrap_connection_open(original: Method) -> Method:
+    def open_connection(connection: Any, transaction_manager: Any = None, delegate: bool = True) -> None:
+        if delegate and len(connection.connections) > 1:
+            with BarrierGroup(connection.connections.values()):
+                _sync_new_connection(connection, transaction_manager)
+                original(connection, transaction_manager, delegate)
+        else:
             _sync_new_connection(connection, transaction_manager)
             original(connection, transaction_manager, delegate)
-    else:
-        _sync_new_connection(connection, transaction_manager)
-        original(connection, transaction_manager, delegate)
+
+    return open_connection
 
 
 def _sync_new_connection(connection: Any, transaction_manager: Any) -> None:
@@ -145,8 +132,7 @@ def _will_begin(manager: Any) -> bool:
 # ---- begin and abort --------------------------------------------------------------------------------------------
 
 
-def _wrap_begin(original: Callable[[Any], Any]) -> Callable[[Any], Any]:
-    @functools.wraps(original)  # `wrap_method` would add a second call to every request
+def wrap_begin(original: Method) -> Method:
     def begin(manager: Any) -> Any:
         manager._raftstorage_has_begun = True  # first, because `begin` aborts an open transaction
         if len(manager._synchs.data) < 2:
@@ -157,8 +143,7 @@ def _wrap_begin(original: Callable[[Any], Any]) -> Callable[[Any], Any]:
     return begin
 
 
-def _wrap_abort(original: Callable[[Any], None]) -> Callable[[Any], None]:
-    @functools.wraps(original)
+def wrap_abort(original: Method) -> Method:
     def abort(transaction: Any) -> None:
         manager = transaction._manager
         has_interrupted_commit = transaction.status == "Committing"

@@ -11,6 +11,8 @@ from functools import lru_cache
 from itertools import chain
 from typing import Any
 
+from raftstorage.client.zodb.known_classes import find_own_storage
+from raftstorage.client.zodb.wrapping import Method
 from ZODB.serialize import ObjectWriter
 
 
@@ -18,6 +20,15 @@ from ZODB.serialize import ObjectWriter
 def is_tree_class(cls: type) -> bool:
     """Return whether the instances of `cls` are BTrees, TreeSets or their interior nodes."""
     return hasattr(cls, "max_leaf_size")
+
+
+def wrap_commit(original: Method) -> Method:
+    def store_changes(connection: Any, transaction: Any) -> None:
+        original(connection, transaction)
+        if connection._creating and find_own_storage(connection._normal_storage) is not None:
+            store_parents_of_new_leaves(connection, transaction)
+
+    return store_changes
 
 
 def store_parents_of_new_leaves(connection: Any, transaction: Any) -> None:

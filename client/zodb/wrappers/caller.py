@@ -10,6 +10,7 @@ import logging
 from collections.abc import Callable
 from typing import Any, NamedTuple, NoReturn
 
+from raftstorage.client.zodb.wrapping import Method
 from ZODB.BaseStorage import BaseStorage
 from ZODB.Connection import Connection, TransactionMetaData
 from ZODB.DB import DB
@@ -49,19 +50,21 @@ def set_caller(metadata: Any, caller: Caller) -> None:
     metadata.raftstorage_caller = caller
 
 
-def record_zodb_caller(original: Callable[..., None], transaction: Any, owner: Any, data: Any) -> None:
+def wrap_set_data(original: Method) -> Method:
     """Wrap `Transaction.set_data`, to which connections and undos pass their metadata before `tpc_begin`."""
-    original(transaction, owner, data)
-    if not isinstance(data, TransactionMetaData):
-        return
-    if not isinstance(owner, Connection):
-        set_caller(data, Caller(transaction))
-        return
-    adapter = getattr(owner._normal_storage, "__dict__", {})  # another storage's adapter may have no snapshot
-    caller = Caller(
-        transaction, owner, owner.db(), adapter.get("_start"), lambda: adapter["_invalidations"] is None
-    )
-    set_caller(data, caller)
+
+    def record_caller(transaction: Any, ob: Any, ob_data: Any) -> None:
+        original(transaction, ob, ob_data)
+        if not isinstance(ob_data, TransactionMetaData):
+            return
+        if not isinstance(ob, Connection):
+            set_caller(ob_data, Caller(transaction))
+            return
+        adapter = getattr(ob._normal_storage, "__dict__", {})  # another storage's adapter may have no snapshot
+        caller = Caller(transaction, ob, ob.db(), adapter.get("_start"), lambda: adapter["_invalidations"] is None)
+        set_caller(ob_data, caller)
+
+    return record_caller
 
 
 class _CallerProbe(BaseStorage):
@@ -93,7 +96,7 @@ class _CallerProbe(BaseStorage):
 
 
 def check_zodb_records_caller() -> None:
-    """Commit to a database in memory, and log a warning unless ZODB has called `record_zodb_caller` for it.
+    """Commit to a database in memory, and log a warning unless ZODB has called `set_data` for it.
 
     Every later commit would otherwise pass for that of a program that calls the storage directly.
     """

@@ -7,15 +7,10 @@ such as a frame in a traceback, collecting the view later erases the attributes 
 
 from __future__ import annotations
 
-import logging
 import sys
-from collections.abc import Callable
-from importlib import import_module
 from typing import Any
 
-from raftstorage.client.zodb.wrapping import wrap_method
-
-log = logging.getLogger(__name__)
+from raftstorage.client.zodb.wrapping import Method
 
 HAS_INLINE_VALUES = sys.version_info >= (3, 14)
 
@@ -31,21 +26,11 @@ def detach_inline_values(obj: object) -> None:
         attributes.popitem()  # unlike `del`, this gives the dictionary its own storage
 
 
-def protect_from_inline_values() -> None:
-    """Make ZODB detach every object that it loads or saves, in the whole process, if this Python needs that."""
-    if not HAS_INLINE_VALUES:
-        return
-    try:
-        wrap_method(import_module("ZODB.Connection").Connection, "setstate", _detach_and_call)
-        wrap_method(import_module("ZODB.serialize").ObjectWriter, "serialize", _detach_and_call)
-    except (ImportError, AttributeError, TypeError) as error:
-        log.warning(
-            "cannot protect ZODB.DB on Python 3.14 and later, where `persistent` can erase the attributes of "
-            "objects: %s. Use Python 3.13, or a version of ZODB that this release was tested with",
-            error,
-        )
+def wrap_with_detaching(original: Method) -> Method:
+    """Make a method of ZODB detach each object that it loads or saves."""
 
+    def detach_and_call(owner: Any, obj: object) -> Any:
+        detach_inline_values(obj)
+        return original(owner, obj)
 
-def _detach_and_call(original: Callable[..., Any], owner: Any, obj: object) -> Any:
-    detach_inline_values(obj)
-    return original(owner, obj)
+    return detach_and_call

@@ -14,6 +14,9 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
+from raftstorage.client.zodb.known_classes import find_own_storage
+from raftstorage.client.zodb.wrapping import Method
+
 _numbers = itertools.count(1)
 
 
@@ -35,6 +38,17 @@ class _BlobPosition(int):
     """The position of a blob's record in the index of a `TmpStore`. Each savepoint has a copy of that index."""
 
     version: BlobVersion
+
+
+def wrap_file_name(original: Method) -> Method:
+    """ZODB gives all savepoints of a blob one file, so a rollback would keep the later content."""
+
+    def name_blob_file(store: Any, oid: bytes, tid: bytes) -> Any:
+        if find_own_storage(store._storage) is None:
+            return original(store, oid, tid)
+        return find_blob_file(original, store, oid, tid)
+
+    return name_blob_file
 
 
 def find_blob_file(original: Callable[..., str], store: Any, oid: bytes, tid: bytes) -> str:

@@ -9,7 +9,7 @@ import ZODB
 from BTrees.OOBTree import OOBTree, OOBTreePy, OOTreeSet
 from raftstorage.client import open as open_database
 from raftstorage.client.memory.storage import MemoryStorage
-from raftstorage.client.zodb.wrappers.corrections import protect_zodb_connections
+from raftstorage.client.zodb.wrappers.table import protect_zodb_connections
 
 KEYS = range(24)
 
