@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import math
 from functools import partial
 
 from raftstorage.client.cluster.call_runner import CallRunner
@@ -12,9 +11,8 @@ from raftstorage.client.cluster.streams.replicas import Replicas
 from raftstorage.client.cluster.streams.runner import FlowRunner
 from raftstorage.client.errors import ClusterError, ClusterRolledBack, CommitOutcomeUnknown
 from raftstorage.client.routing import commits
-from raftstorage.client.routing.commits import ORDINARY, FirstAttempt
+from raftstorage.client.routing.commits import CommitRequest
 from raftstorage.client.routing.leader import leader_flow
-from raftstorage.client.routing.payload import Body
 from raftstorage.client.routing.retry import Call, error_after_send, without_blobs
 from raftstorage.client.routing.space_wait import APPLICATION_SPACE_TIMEOUT_SECONDS
 from raftstorage.proto import storage_pb2 as pb
@@ -58,103 +56,41 @@ class CommitProtocol:
         if newest > self._cluster.invalidations.latest:
             self._cluster.invalidations.wait_until_received(newest, DELIVERY_TIMEOUT_SECONDS)
 
-    def commit(
-        self,
-        transaction_id: bytes,
-        body: Body,
-        *,
-        voted_at: str = "",
-        rollback_count: int | None = None,
-        trace: str = "",
-        first: FirstAttempt = ORDINARY,
-        space_timeout: float = math.inf,
-    ) -> bytes:
+    def commit(self, request: CommitRequest) -> bytes:
         """Commit a transaction exactly once, and return its tid.
-
-        Args:
-            transaction_id: The transaction's idempotency key.
-            body: The serialized transaction.
-            voted_at: The address of the leader that holds the vote, or "" for a one-phase commit.
-            rollback_count: The rollback count at which the transaction began.
-            trace: The trace context to pass to the nodes.
-            first: What the first request of a one-phase commit says.
-            space_timeout: Limits the wait for disk space. See `routing/space_wait.py`.
 
         Raises:
             RequestRefused: The transaction was not committed.
             ClientDisconnected: The transaction was never sent.
             CommitOutcomeUnknown: The transaction was sent, but no node confirmed the outcome in time.
         """
-        return self._commit(
-            transaction_id,
-            body,
-            voted_at,
-            rollback_count,
-            trace,
-            self._cluster.commit_timeout,
-            first,
-            space_timeout,
-        )
-
-    def _commit(
-        self,
-        transaction_id: bytes,
-        body: Body,
-        voted_at: str,
-        rollback_count: int | None,
-        trace: str,
-        timeout: float,
-        first: FirstAttempt = ORDINARY,
-        space_timeout: float = math.inf,
-    ) -> bytes:
-        invalidations = self._cluster.invalidations
+        invalidations, rollback_count = self._cluster.invalidations, request.rollback_count
         current_count = invalidations.accepted_rollback_count
         defers = (
             self._cluster.local_node is None
             and self._context.clock() > self._catch_up.defer_after
-            and invalidations.defer(transaction_id)
+            and invalidations.defer(request.transaction_id)
         )
-        flow = commits.commit_flow(
-            self._context,
-            invalidations.latest,
-            transaction_id,
-            body,
-            voted_at,
-            timeout,
-            trace,
-            defers=defers,
-            first=first,
-            space_timeout=space_timeout,
-        )
+        flow = commits.commit_flow(self._context, invalidations.latest, request, defers=defers)
         try:
-            event, address = self._cluster.run("finish" if voted_at else "commit", flow, rollback_count)
+            event, address = self._cluster.run("finish" if request.voted_at else "commit", flow, rollback_count)
         except CommitOutcomeUnknown as unknown:
-            unknown.transaction_id, unknown.body, unknown.era = transaction_id, body, rollback_count
+            unknown.transaction_id, unknown.body = request.transaction_id, request.body
+            unknown.era = rollback_count
             if rollback_count is None or rollback_count == self._cluster.invalidations.accepted_rollback_count:
                 raise
             return self.resolve_outcome(unknown)
         self._cluster.metrics.commits.inc()
-        return self._record_commit(transaction_id, event.committed, address, current_count)
+        return self._record_commit(request.transaction_id, event.committed, address, current_count)
 
     def launch_commit(
-        self,
-        transaction_id: bytes,
-        body: Body,
-        voted_at: str,
-        timeout: float,
-        trace: str,
-        joint: pb.Joint,
-        result: Result[tuple[pb.Event, str]],
-        rollback_count: int,
+        self, request: CommitRequest, joint: pb.Joint, result: Result[tuple[pb.Event, str]]
     ) -> FlowRunner | None:
-        """Start one participant of a joint commit. Call this on the event loop. See `commit` for the arguments."""
-        # A commit without a vote may have been sent before.
-        limit = APPLICATION_SPACE_TIMEOUT_SECONDS if voted_at else math.inf
-        known = self._cluster.invalidations.latest
-        flow = commits.commit_flow(
-            self._context, known, transaction_id, body, voted_at, timeout, trace, joint=joint, space_timeout=limit
-        )
-        return self._replicas.launch(flow, result, rollback_count)
+        """Start one participant of a joint commit. Call this on the event loop."""
+        if request.voted_at:  # a commit without a vote may have been sent before, so it waits for space
+            request = request._replace(space_timeout=APPLICATION_SPACE_TIMEOUT_SECONDS)
+        flow = commits.commit_flow(self._context, self._cluster.invalidations.latest, request, joint=joint)
+        return self._replicas.launch(flow, result, request.rollback_count)
 
     def record_joint_commit(
         self,
@@ -195,9 +131,10 @@ class CommitProtocol:
         CommitOutcomeUnknown if the outcome is still unknown.
         """
         transaction_id, body, rollback_count = unknown.transaction_id, unknown.body, unknown.era
+        request = CommitRequest(transaction_id, body, self._cluster.commit_timeout, rollback_count=rollback_count)
         try:
             try:
-                return self._commit(transaction_id, body, "", rollback_count, "", self._cluster.commit_timeout)
+                return self.commit(request)
             except ClusterRolledBack:
                 if rollback_count is None:
                     raise

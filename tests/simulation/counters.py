@@ -130,9 +130,8 @@ class CounterScenario:
             pb.Counters(oids=attempt.changes, host_id=replicas.limits.host_id, term=replicas.table.term)
         )
         first = commits.FirstAttempt(can_vote=True, lock_wait_seconds=0.1)
-        flow = commits.commit_flow(
-            client.context, queue.latest, key, work.body, "", client.commit_timeout, first=first
-        )
+        request = commits.CommitRequest(key, work.body, client.commit_timeout, first=first)
+        flow = commits.commit_flow(client.context, queue.latest, request)
         if self._rng.random() < 0.3:
             flow = self._delay_first_request(client, flow)
         queue.hold(key, list(work.writes))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import nullcontext
 from typing import Any
 
 from raftstorage.client.zodb.known_classes import find_own_storage
@@ -11,9 +12,8 @@ from raftstorage.client.zodb.wrapping import Method
 
 def wrap_database_close(original: Method) -> Method:
     def close(database: Any) -> None:
-        if (storage := find_own_storage(getattr(database, "_mvcc_storage", None))) is not None:
-            storage._prepare_for_close()
-        with without_barrier():
+        storage = find_own_storage(getattr(database, "_mvcc_storage", None))
+        with without_barrier(), nullcontext() if storage is None else storage._drain_for_close():
             original(database)
 
     return close

@@ -11,7 +11,6 @@ import sys
 
 from raftstorage.client import ClientDisconnected, ClientStorage
 from raftstorage.client.cluster.snapshots.latest_tid import LatestTidQuery
-from raftstorage.client.storage.commit.owner import Owner
 from raftstorage.ops import child
 from raftstorage.ops.cli import app
 from raftstorage.ops.drills import workload
@@ -21,7 +20,6 @@ from tests.support.commands import FORKING_SUBPROCESS
 
 
 def replace_second_commit(replacement) -> None:
-    Owner.is_decided_by_vote = lambda *args: False  # so that `tpc_finish` commits
     finish, numbers = ClientStorage.tpc_finish, itertools.count(1)
     ClientStorage.tpc_finish = lambda *args: replacement(finish, *args) if next(numbers) == 2 else finish(*args)
 

@@ -87,7 +87,9 @@ class Load:
         self._turn += 1
         self._in_flight += 1
         known = cluster.invalidations.latest
-        flow = commits.commit_flow(cluster.context, known, secrets.token_bytes(16), body, "", timeout)
+        flow = commits.commit_flow(
+            cluster.context, known, commits.CommitRequest(secrets.token_bytes(16), body, timeout)
+        )
         cluster._replicas.launch(flow, CommitResult(self, first))
 
     def record_outcome(self, name: int, what: str) -> None:

@@ -15,7 +15,7 @@ from raftstorage.client.cluster.snapshots.invalidations import InvalidationQueue
 from raftstorage.client.cluster.streams.direct import DirectStream, DirectStreamPool
 from raftstorage.client.cluster.streams.session import Connection
 from raftstorage.client.routing.retry import Call, Send
-from raftstorage.client.storage.commit.owner import Owner
+from raftstorage.client.storage.commit import committer
 from raftstorage.client.storage.commit.requests import CommitRequests
 from raftstorage.proto import storage_pb2 as pb
 from ZODB.utils import p64, u64, z64
@@ -202,7 +202,7 @@ def test_interrupted_commit_releases_its_locks(
     with ours.transaction() as connection:
         connection.root()["one"] = PersistentMapping(number=0)
     original = getattr(*where)
-    monkeypatch.setattr(Owner, "is_decided_by_vote", lambda *_: False)  # as with another resource
+    monkeypatch.setattr(committer, "find_vote_reason", lambda *_, **__: "a mock of another resource")
 
     def interrupted(*arguments: Any, **options: Any) -> None:
         original(*arguments, **options)

@@ -26,16 +26,9 @@ def treats_a_timeout_as_a_rejection() -> AbstractContextManager[object]:
 def retries_with_another_transaction_id() -> AbstractContextManager[object]:
     original = commits.commit_flow
 
-    def commit(
-        context: retry.Context,
-        known: bytes,
-        transaction_id: bytes,
-        body: bytes,
-        voted_at: str,
-        timeout: float,
-        **more: Any,
-    ) -> retry.Flow:
-        flow = original(context, known, transaction_id, body, voted_at, timeout, **more)
+    def commit(context: retry.Context, known: bytes, request: commits.CommitRequest, **more: Any) -> retry.Flow:
+        flow = original(context, known, request, **more)
+        transaction_id, body = request.transaction_id, request.body
         result: Any = None
         attempts = 0
         while True:

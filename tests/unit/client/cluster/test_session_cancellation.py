@@ -15,6 +15,7 @@ from raftstorage.client.cluster.streams.dialer import dial
 from raftstorage.client.cluster.streams.session import Connection
 from raftstorage.client.routing import commits
 from raftstorage.client.routing.balancer import ReplicaTable
+from raftstorage.client.routing.commits import CommitRequest
 from raftstorage.client.routing.retry import Call, FlowInput, Response, Signal, StreamLost
 from raftstorage.proto import storage_pb2 as pb
 from ZODB.utils import p64
@@ -177,7 +178,9 @@ def test_commit_blocked_by_flow_control_is_never_executed(
             identity = bytes([number]) * 16
             body = pb.Transaction(records=[record]).SerializeToString()
             cluster = storage.cluster
-            flow = commits.commit_flow(cluster.context, cluster.invalidations.latest, identity, body, "", 1.0)
+            flow = commits.commit_flow(
+                cluster.context, cluster.invalidations.latest, CommitRequest(identity, body, 1.0)
+            )
             flows[identity] = cluster.start(flow)
         for identity, response in flows.items():
             with pytest.raises((errors.ClientDisconnected, errors.CommitOutcomeUnknown)) as caught:
@@ -185,7 +188,7 @@ def test_commit_blocked_by_flow_control_is_never_executed(
             outcomes[identity] = caught.type
         run_in_loop(mock_cluster.nodes[mock_cluster.leader].reads.set)
         body = pb.Transaction(records=[pb.NewRecord(oid=p64(99), data=b"behind all others")]).SerializeToString()
-        storage.cluster.commits.commit(b"last" * 4, body)
+        storage.cluster.commits.commit(CommitRequest(b"last" * 4, body, 60))
         refused = {identity for identity, kind in outcomes.items() if kind is errors.ClientDisconnected}
         assert refused and len(refused) < len(outcomes), "the test needs both refused and unknown outcomes"
         assert not refused & mock_cluster.committed.keys(), "a refused transaction was committed"

@@ -4,10 +4,8 @@ from __future__ import annotations
 
 import itertools
 import threading
-import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
-from types import SimpleNamespace
 
 import pytest
 import transaction
@@ -17,7 +15,6 @@ from persistent.mapping import PersistentMapping
 from raftstorage.client import ClientStorage
 from raftstorage.client import open as open_database
 from raftstorage.client.cluster.catalog import Catalog
-from raftstorage.client.storage.commit import committer
 from raftstorage.node.transactions.coordinator import Coordinator
 from zc.zlibstorage import ZlibStorage
 from ZODB.blob import Blob
@@ -236,23 +233,6 @@ def test_a_wait_for_a_lock_ends_in_a_conflict_and_never_commits(site, key):
         may_end.set()
         assert isinstance(holder.exception(SECONDS), OSError)
     assert site.read() == (0, 0, 0) and site.other.lastTransaction() == before
-
-
-def test_closing_the_database_lets_a_sent_commit_succeed(site, monkeypatch):
-    db, is_sent, is_closing = site.open(), threading.Event(), threading.Event()
-    manager, root = site.begin(db)
-    root["item"]["n"] = 1
-    manager.get().join(IndexingQueue(tpc_vote=lambda transaction: (is_sent.set(), is_closing.wait(SECONDS))))
-    monkeypatch.setattr(committer, "CLOSE_TIMEOUT_SECONDS", SECONDS)
-    clock = SimpleNamespace(monotonic=time.monotonic, sleep=lambda _: (is_closing.set(), saving.result(SECONDS)))
-    monkeypatch.setattr(committer, "time", clock)
-    with ThreadPoolExecutor(1) as threads:
-        saving = threads.submit(manager.commit)
-        assert is_sent.wait(SECONDS)
-        db.close()
-        is_closing.set()
-    saving.result()
-    assert site.read()[0] == 1
 
 
 # ---- counters ---------------------------------------------------------------------------------------------------

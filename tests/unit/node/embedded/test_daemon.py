@@ -130,7 +130,7 @@ def test_a_commit_to_an_unresponsive_owner_waits_for_one_timeout_only(
             monkeypatch.setattr(
                 commits,
                 "commit_flow",
-                lambda *call, **options: given.append(call[5]) or flow(*call, **options),
+                lambda *call, **options: given.append(call[2].timeout) or flow(*call, **options),
             )
             with pytest.raises(CommitOutcomeUnknown), db.transaction() as connection:
                 connection.root["n"].n += 1

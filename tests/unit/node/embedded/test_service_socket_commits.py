@@ -14,6 +14,7 @@ from raftstorage.client import ClientStorage, CommitOutcomeUnknown
 from raftstorage.client.cluster.streams.direct import DirectStreamPool
 from raftstorage.client.cluster.streams.session import Connection
 from raftstorage.client.errors import RequestRefused
+from raftstorage.client.routing.commits import CommitRequest
 from raftstorage.client.routing.retry import vote_call
 from raftstorage.node.embedded import node as node_module
 from raftstorage.node.replica.driver import Driver
@@ -95,7 +96,7 @@ def test_commits_take_the_fast_path_unless_several_writers_could_share_a_sync(
 ) -> None:
     clients = [connect() for _ in range(writers)]
     for number in range(50):
-        clients[number % writers].cluster.commits.commit(os.urandom(16), body())
+        clients[number % writers].cluster.commits.commit(CommitRequest(os.urandom(16), body(), 60))
     assert len(proposed) < 10 if writers == 1 else len(proposed) == 50
 
 
@@ -114,7 +115,7 @@ def test_on_a_stream_the_commit_response_follows_its_invalidation(
     monkeypatch.setattr(Connection, "_receive", noted)
     monkeypatch.setattr(DirectStreamPool, "send", lambda *_: None)
     for _ in range(30):
-        socket_client.cluster.commits.commit(os.urandom(16), body())
+        socket_client.cluster.commits.commit(CommitRequest(os.urandom(16), body(), 60))
     assert overtaken == [False] * 30
     assert len(proposed) < 10, "most commits must take the fast path"
 
@@ -123,11 +124,11 @@ def test_a_resent_commit_is_applied_once(socket_client: ClientStorage) -> None:
     """The transaction writes no object, so a conflict cannot be what stops the duplicate."""
     commit_new(socket_client, b"first")
     transaction_id = os.urandom(16)
-    tid = socket_client.cluster.commits.commit(transaction_id, body())
-    assert socket_client.cluster.commits.commit(transaction_id, body()) == tid
+    tid = socket_client.cluster.commits.commit(CommitRequest(transaction_id, body(), 60))
+    assert socket_client.cluster.commits.commit(CommitRequest(transaction_id, body(), 60)) == tid
     _, address = socket_client.cluster.commits.vote(vote_call(transaction_id, body()))
     assert (
-        socket_client.cluster.commits.commit(transaction_id, body(), voted_at=address)
+        socket_client.cluster.commits.commit(CommitRequest(transaction_id, body(), 60, voted_at=address))
         == tid
         == socket_client.cluster.read_point()
     )
@@ -191,7 +192,7 @@ def test_an_idle_client_gets_the_last_invalidations_without_a_request(
 ) -> None:
     socket_client, idle = connect(), connect()
     for _ in range(2 * IDLE_AFTER_MESSAGES):
-        tid = socket_client.cluster.commits.commit(os.urandom(16), body())
+        tid = socket_client.cluster.commits.commit(CommitRequest(os.urandom(16), body(), 60))
     wait_for(lambda: idle.cluster.invalidations.last == tid, "the last invalidations")
 
 
