@@ -145,7 +145,7 @@ class NodeMetrics:
         conflicts: Counter by `kind`: "write" or "read".
         reservations: Counter by `event`: "granted", "expired", "timed_out" or "refused".
         blob_bytes: Counter by `direction`: "received" (uploaded chunks) or "sent".
-        commits: Counter by `result`: "committed", "repeated", "conflict", "refused" or "lost".
+        commits: Counter by `result`: "committed", "repeated", "needs_vote", "conflict", "refused" or "lost".
         call_seconds: Histogram by `call`, the field name in storage.proto's Request.
         refused: Counter of failures returned to clients, by `reason`: storage.proto's Reason in lower case.
         snapshots: Counter by `event`: "made", "served", "fetched" or "installed".
