@@ -69,8 +69,8 @@ class ReadBarrier:
         known, needs_primary = self._cluster.invalidations.latest, self._context.has_other_site
         started = time.perf_counter()
         point = self._direct.read_point(known, needs_primary=needs_primary, others=list(covered.values()))
-        if not point.last_tid:
-            return {self: b""}
+        if not point.last_tid:  # the others would find no direct stream either
+            return dict.fromkeys(rollback_counts, b"")
         self._cluster.record_latency("read_barrier", started)
         tids: dict[object, bytes] = dict.fromkeys(rollback_counts, b"")
         for (each, count), tid in zip(rollback_counts.items(), [point.last_tid, *point.other_tids], strict=True):

@@ -26,6 +26,7 @@ class DatabaseContext(Protocol):
     storage: Any
     classes: ClassResolver
     database_name: str
+    _closed: bool
 
     @property
     def databases(self) -> Mapping[str, DatabaseContext]: ...

@@ -8,9 +8,9 @@ from __future__ import annotations
 import enum
 
 from raftstorage.client.storage.commit.owner import DatabaseCommit
+from raftstorage.client.zodb.commit_steps import has_original_steps
 from raftstorage.client.zodb.known_classes import Fact, has_fact
-from raftstorage.client.zodb.wrapping import is_original_method
-from raftstorage.proto.large_transactions import MAX_UNSPOOLED_BYTES
+from raftstorage.proto import MAX_PART_BYTES
 from transaction import Transaction
 from ZODB.Connection import Connection
 
@@ -19,7 +19,7 @@ class VoteReason(enum.StrEnum):
     EXPLICIT_TID = "the transaction brings its own tid"
     #: Each repetition of a Commit would have to carry them.
     BLOBS = "the transaction has blobs"
-    #: A conflict would otherwise cost one more resend.
+    #: After a conflict, the vote would send all its parts again.
     SIZE = "the transaction is large"
     #: A request without a vote would be in vain.
     MERGE = "a conflict is expected that only the client can merge"
@@ -50,7 +50,7 @@ def find_vote_reason(
         return VoteReason.EXPLICIT_TID
     if changes.blobs:
         return VoteReason.BLOBS
-    if changes.size > MAX_UNSPOOLED_BYTES:
+    if changes.size > MAX_PART_BYTES:
         return VoteReason.SIZE
     if expects_conflict or commit.phase.requests.wants_merge_lock:
         return VoteReason.MERGE
@@ -69,6 +69,7 @@ def find_vote_reason(
             continue
         if not has_fact(each, Fact.CANNOT_FAIL_VOTE) or each.sortKey() <= connection.sortKey():
             return VoteReason.OTHER_RESOURCE
-    if not is_original_method(Connection, "tpc_vote"):
+    adapter = connection._normal_storage
+    if not has_original_steps(transaction, connection, adapter, adapter._storage):
         return VoteReason.REPLACED_STEP
     return None

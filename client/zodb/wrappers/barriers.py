@@ -1,29 +1,23 @@
 """Decides when a connection pays a read barrier, which makes its snapshot include every acknowledged commit.
 
-ZODB asks for one only in `begin()`, and there for each database separately. The wrappers in this module add two
-occasions: a connection that opens outside a transaction, and `abort()` in a program that never calls `begin()`. On
-each occasion, the storages form a `BarrierGroup`, so that the databases of one cluster share a request.
+ZODB asks for one only in `begin()`, and there for each database separately. We add two occasions: a connection
+that opens outside a transaction, and `abort()`, which `completion.py` handles. On each occasion, the storages form
+a `BarrierGroup`, so that the databases of one cluster share a request.
 """
 
 from __future__ import annotations
 
-import asyncio
-import logging
-import sys
 import threading
 from collections.abc import Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from contextvars import ContextVar
 from typing import Any
 
-from raftstorage.client.errors import ClientDisconnected
 from raftstorage.client.zodb import stack
 from raftstorage.client.zodb.known_classes import find_own_storage
 from raftstorage.client.zodb.wrapping import Method
 from transaction import manager as thread_manager
 from ZODB.Connection import Connection
-
-log = logging.getLogger(__name__)
 
 
 class BarrierGroup:
@@ -33,7 +27,7 @@ class BarrierGroup:
     """
 
     def __init__(self, connections: Iterable[Any]) -> None:
-        self.storages = [storage for each in connections if (storage := _find_current_storage(each)) is not None]
+        self.storages = [storage for each in connections if (storage := find_current_storage(each)) is not None]
         #: The tids that a barrier has returned, by the `ReadBarrier` of their database. b"" once a tid is used.
         self.tids: dict[object, bytes] = {}
 
@@ -75,7 +69,7 @@ def wrap_database_init(original: Method) -> Method:
     return open_database
 
 
-def _find_current_storage(connection: Any) -> Any:
+def find_current_storage(connection: Any) -> Any:
     """Return our storage behind a connection of ZODB or of `open`, unless it is historical. Otherwise None."""
     if isinstance(connection, Connection):
         return find_own_storage(connection._normal_storage) if connection.before is None else None
@@ -83,8 +77,9 @@ def _find_current_storage(connection: Any) -> Any:
     return None if find is None else find()
 
 
-def _list_synchronizers(manager: Any) -> list[Any]:
-    return [each() for each in manager._synchs.as_weakref_list()]
+def list_synchronizers(registered: Any) -> list[Any]:
+    """Return the synchronizers in a manager's weak set, in the order in which they are notified."""
+    return [each for reference in registered.as_weakref_list() if (each := reference()) is not None]
 
 
 # ---- open -------------------------------------------------------------------------------------------------------
@@ -100,6 +95,7 @@ def wrap_transaction_enter(original: Method) -> Method:
 
 def wrap_connection_open(original: Method) -> Method:
     def open_connection(connection: Any, transaction_manager: Any = None, delegate: bool = True) -> None:
+        connection._raftstorage_thread = threading.get_ident()  # see `closing.py`
         if delegate and len(connection.connections) > 1:
             with BarrierGroup(connection.connections.values()):
                 _sync_new_connection(connection, transaction_manager)
@@ -113,7 +109,7 @@ def wrap_connection_open(original: Method) -> Method:
 
 def _sync_new_connection(connection: Any, transaction_manager: Any) -> None:
     """ZODB calls the storage's `sync` only if a transaction has begun, so the snapshot could be stale."""
-    if _begins_next.get() or (storage := _find_current_storage(connection)) is None:
+    if _begins_next.get() or (storage := find_current_storage(connection)) is None:
         return
     manager = transaction_manager or thread_manager
     manager = getattr(manager, "manager", manager)
@@ -129,64 +125,20 @@ def _will_begin(manager: Any) -> bool:
     return manager is thread_manager.manager and stack.is_zope_beginning_request()
 
 
-# ---- begin and abort --------------------------------------------------------------------------------------------
+# ---- begin ------------------------------------------------------------------------------------------------------
 
 
 def wrap_begin(original: Method) -> Method:
     def begin(manager: Any) -> Any:
-        manager._raftstorage_has_begun = True  # first, because `begin` aborts an open transaction
-        if len(manager._synchs.data) < 2:
-            return original(manager)
-        with BarrierGroup(_list_synchronizers(manager)):
-            return original(manager)
+        if manager._txn is not None:  # `begin` aborts it, and sends its own barrier
+            manager._txn._raftstorage_needs_no_barrier = True
+        try:
+            if len(manager._synchs.data) < 2:
+                return original(manager)
+            with BarrierGroup(list_synchronizers(manager._synchs)):
+                return original(manager)
+        finally:  # if the barrier has failed, the abort that follows must not wait for another one
+            if manager._txn is not None:
+                manager._txn._raftstorage_needs_no_barrier = True
 
     return begin
-
-
-def wrap_abort(original: Method) -> Method:
-    def abort(transaction: Any) -> None:
-        manager = transaction._manager
-        has_interrupted_commit = transaction.status == "Committing"
-        original(transaction)
-        is_begun = getattr(manager, "explicit", True) or hasattr(manager, "_raftstorage_has_begun")
-        if not (is_begun or has_interrupted_commit):
-            _refresh_connections(manager)
-
-    return abort
-
-
-def _refresh_connections(manager: Any) -> None:
-    """Pay the barrier for a program that starts its transactions with `abort`. Its resources are already free."""
-    if is_without_barrier.get() or _is_exiting() or asyncio._get_running_loop() is not None:
-        return
-    connections = [each for each in _list_synchronizers(manager) if _find_current_storage(each) is not None]
-    group = BarrierGroup(connections)
-    if not connections or _is_interrupting(group.storages):
-        return
-    with group:
-        for connection, storage in zip(connections, group.storages, strict=True):
-            try:
-                _refresh_connection(connection, storage)
-            except ClientDisconnected:  # `begin` would have stopped waiting here too
-                return
-            except Exception:  # `abort` must not fail, and the connection's next use reports the cause
-                log.debug("cannot refresh a connection after an abort", exc_info=True)
-
-
-def _refresh_connection(connection: Any, storage: Any) -> None:
-    storage.sync_for_new_connection()
-    if isinstance(connection, Connection):
-        connection.newTransaction(None, False)
-    else:
-        connection._refresh()
-
-
-def _is_interrupting(storages: Iterable[Any]) -> bool:
-    """Return whether the caller is a finalizer or a signal handler whose barrier would wait for its thread."""
-    return stack.is_interrupting_delivery() or any(each._is_committing_in_this_thread() for each in storages)
-
-
-def _is_exiting() -> bool:
-    """Return whether the caller is a handler of `atexit` or a later finalizer."""
-    thread = threading.current_thread()
-    return sys.is_finalizing() or (thread is threading.main_thread() and not thread.is_alive())

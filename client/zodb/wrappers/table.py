@@ -81,18 +81,11 @@ REPLACEMENTS = (
         "`begin()` costs a round trip for each database, and each `abort()` costs another",
     ),
     Replacement(
-        "transaction._transaction",
-        "Transaction.abort",
-        barriers.wrap_abort,
-        "Sends a read barrier if the program never calls `begin()`.",
-        "a program that polls with `abort()` reads stale data",
-    ),
-    Replacement(
         "ZODB.Connection",
         "Connection.afterCompletion",
         completion.wrap_after_completion,
-        "Reports the transaction's time.",
-        "the time of a transaction without changes is not reported",
+        "Sends the read barrier of `abort()`, and reports the transaction's time.",
+        "a program that polls with `abort()` reads stale data",
     ),
     Replacement(
         "ZODB.Connection",

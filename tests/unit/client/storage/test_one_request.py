@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import functools
 import itertools
 import threading
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
+from unittest import mock
 
 import pytest
 import transaction
@@ -15,6 +17,7 @@ from persistent.mapping import PersistentMapping
 from raftstorage.client import ClientStorage
 from raftstorage.client import open as open_database
 from raftstorage.client.cluster.catalog import Catalog
+from raftstorage.client.cluster.tracing import CommitTracer
 from raftstorage.node.transactions.coordinator import Coordinator
 from zc.zlibstorage import ZlibStorage
 from ZODB.blob import Blob
@@ -161,6 +164,83 @@ def test_a_transaction_with_a_blob_votes(site):
     assert site.requests == ["vote"]
 
 
+@pytest.mark.parametrize(("size", "expected"), [(250_000, ["commit", "vote"]), (270_000, ["vote"])])
+def test_a_conflicting_transaction_in_parts_is_sent_once(site, size, expected):
+    manager, root = site.begin(site.open())
+    root["item"]["n"] = bytes(size)
+    with site.other.transaction() as connection:
+        connection.root()["item"]["n"] = 1
+    site.requests.clear()
+    with pytest.raises(ConflictError):
+        manager.commit()
+    assert site.requests == expected
+
+
+def fail_after(original):
+    @functools.wraps(original)
+    def step(*arguments):
+        original(*arguments)
+        raise ConflictError
+
+    return step
+
+
+def fail_before(original):
+    @functools.wraps(original)
+    def step(*arguments):
+        raise ConflictError
+
+    return step
+
+
+@pytest.mark.parametrize("is_on_class", [False, True])
+@pytest.mark.parametrize(("step", "replace"), [("tpc_vote", fail_after), ("tpc_finish", fail_before)])
+@pytest.mark.parametrize(
+    ("api", "layer"), [(ZODB.DB, "connection"), (ZODB.DB, "storage"), (open_database, "storage")]
+)
+def test_a_commit_that_a_replaced_step_fails_is_not_stored(
+    site, monkeypatch, api, layer, step, replace, is_on_class
+):
+    db = site.open(api)
+    with monkeypatch.context() as patch, pytest.raises(ConflictError), db.transaction() as connection:
+        connection.root()["item"]["n"] = 1
+        owner = connection if layer == "connection" else db.storage
+        owner = type(owner) if is_on_class else owner
+        patch.setattr(owner, step, replace(getattr(owner, step)))
+    assert site.read() == (0, 0, 0)
+
+
+@pytest.mark.parametrize("is_on_class", [False, True])
+@pytest.mark.parametrize("api", [ZODB.DB, open_database])
+def test_a_dry_run_stores_nothing(site, monkeypatch, api, is_on_class):
+    def vote_and_abort(current):
+        for step in ("tpc_begin", "commit", "tpc_vote", "tpc_abort"):
+            for each in current._resources:
+                getattr(each, step)(current)
+
+    with monkeypatch.context() as patch, site.open(api).transaction() as connection:
+        connection.root()["item"]["n"] = 1
+        current = connection.transaction_manager.get()
+        if is_on_class:
+            patch.setattr(type(current), "_commitResources", vote_and_abort)
+        else:
+            current._commitResources = functools.partial(vote_and_abort, current)
+    assert site.read() == (0, 0, 0)
+
+
+def test_a_trace_shows_why_a_commit_votes(site, monkeypatch):
+    sdk = pytest.importorskip("opentelemetry.sdk.trace")
+    processor, provider = mock.Mock(), sdk.TracerProvider()
+    provider.add_span_processor(processor)
+    manager, root = site.begin(db := site.open())
+    cluster = db.storage.cluster
+    monkeypatch.setattr(cluster, "tracing", CommitTracer(cluster.commits, provider.get_tracer("test")))
+    root["file"] = Blob(b"data")
+    manager.commit()
+    vote = processor.on_end.call_args_list[0].args[0]
+    assert "blobs" in vote.attributes["raftstorage.vote_reason"]
+
+
 def test_a_transaction_in_two_databases_votes_in_both(site):
     db = site.open()
     second = ZODB.DB(ClientStorage(site.create_database()), databases=db.databases, database_name="second")
@@ -233,6 +313,19 @@ def test_a_wait_for_a_lock_ends_in_a_conflict_and_never_commits(site, key):
         may_end.set()
         assert isinstance(holder.exception(SECONDS), OSError)
     assert site.read() == (0, 0, 0) and site.other.lastTransaction() == before
+
+
+def test_a_conflict_counts_once_and_not_as_a_refusal(site, shared_nodes):
+    manager, root = site.begin(site.open())
+    root["item"]["n"] = 1
+    with site.other.transaction() as connection:
+        connection.root()["item"]["n"] = 2
+    metrics = shared_nodes.nodes[shared_nodes.wait_for_leader()].metrics
+    conflicts, refused = metrics.conflicts["write"], dict(metrics.refused)
+    with pytest.raises(ConflictError):
+        manager.commit()
+    assert site.requests[-2:] == ["commit", "vote"]
+    assert (metrics.conflicts["write"], dict(metrics.refused)) == (conflicts + 1, refused)
 
 
 # ---- counters ---------------------------------------------------------------------------------------------------

@@ -10,7 +10,7 @@ from unittest import mock
 import pytest
 import transaction
 import ZODB
-from raftstorage.client import ClientStorage
+from raftstorage.client import ClientDisconnected, ClientStorage
 from raftstorage.client import open as open_database
 from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.client.storage.errors import OpenedBeforeFork
@@ -130,13 +130,49 @@ async def abort_on_a_loop(manager):
     manager.abort()
 
 
-def test_abort_pays_nothing_on_an_event_loop_or_after_a_begin(site):
+def test_abort_pays_nothing_on_an_event_loop_or_for_a_begun_transaction(site):
     manager = transaction.TransactionManager()
     with closing(site.open(site.create()).open(manager)):
         assert site.count(lambda: asyncio.run(abort_on_a_loop(manager))) == 0
         manager.get()  # the first `begin` aborts this transaction
         assert site.count(manager.begin) == 1
         assert site.count(manager.abort) == 0
+        assert site.count(manager.abort) >= 1
+
+
+def test_abort_pays_one_barrier_for_all_connections_and_databases(site):
+    db, manager = site.mount([site.create() for _ in range(3)]), transaction.TransactionManager()
+    for _ in range(4):
+        read_all(site.enter_context(closing(db.open(manager))))
+    assert min(site.count(manager.abort) for _ in range(5)) == 1
+
+
+@pytest.mark.parametrize("api", [ZODB.DB, open_database])
+def test_an_interrupted_barrier_still_ends_the_transaction_for_every_synchronizer(site, api):
+    location, manager = site.create(), transaction.TransactionManager()
+    db, later = site.open(location, api), mock.Mock(["newTransaction", "beforeCompletion", "afterCompletion"])
+    connect = db.open if api is ZODB.DB else db.connect
+    roots = [site.enter_context(closing(connect(manager))).root() for _ in range(2)]
+    assert [root.get("n") for root in roots] == [None, None]
+    manager.registerSynch(later)
+    write(site.open(location), 1)
+    db.storage.catch_up()
+    interrupt = mock.patch.object(db.storage, "sync_for_new_connection", side_effect=KeyboardInterrupt)
+    with interrupt, pytest.raises(KeyboardInterrupt):
+        manager.abort()
+    assert [root["n"] for root in roots] == [1, 1]
+    assert later.afterCompletion.call_count == 1
+
+
+def test_an_abort_after_a_failed_begin_does_not_wait_again(site):
+    manager, db = transaction.TransactionManager(), site.open(site.create())
+    with closing(db.open(manager)):
+        outage = mock.patch.object(db.storage.cluster.barrier, "deliver_latest", side_effect=ClientDisconnected)
+        with outage as barrier:
+            with pytest.raises(ClientDisconnected):
+                manager.begin()
+            manager.abort()
+        assert barrier.call_count == 1
 
 
 def test_abort_pays_nothing_for_a_snapshot_or_a_past_state(site):

@@ -1,0 +1,154 @@
+"""Whatever a thread does when its database is closed, its `commit()` returns only if its changes are stored."""
+
+from __future__ import annotations
+
+import itertools
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
+from unittest import mock
+
+import pytest
+import transaction
+import ZODB
+from persistent.mapping import PersistentMapping
+from raftstorage.client import ClientStorage, CommitOutcomeUnknown
+from raftstorage.client import open as open_database
+from raftstorage.client.cluster.catalog import Catalog
+from raftstorage.client.storage.commit import committer
+from transaction.interfaces import TransientError
+from ZODB.POSException import ConnectionStateError, POSError
+
+pytestmark = [pytest.mark.integration, pytest.mark.nodes(count=1)]
+
+SECONDS = 60
+APIS = pytest.mark.parametrize("api", [ZODB.DB, open_database])
+_names = map("db{}".format, itertools.count())
+
+
+@pytest.fixture
+def location(shared_nodes):
+    Catalog([shared_nodes.addresses]).create([name := next(_names)])
+    return f"{shared_nodes.addresses}/{name}"
+
+
+@pytest.fixture
+def in_worker():
+    """A function that calls its argument in one other thread, and returns the result."""
+    with ThreadPoolExecutor(1) as worker:
+        yield lambda function: worker.submit(function).result(SECONDS)
+
+
+def connect(db, manager):
+    return db.open(manager) if isinstance(db, ZODB.DB) else db.connect(manager)
+
+
+def read(location):
+    with closing(ZODB.DB(ClientStorage(location))) as db, db.transaction() as connection:
+        return {key: dict(value) if hasattr(value, "keys") else value for key, value in connection.root().items()}
+
+
+@APIS
+@pytest.mark.parametrize("has_changes", [False, True])
+@pytest.mark.parametrize("begins", [False, True])
+@pytest.mark.parametrize("kind", ["the thread's manager", "its own manager", "a handed connection"])
+def test_another_thread_keeps_its_transaction(location, in_worker, api, kind, begins, has_changes):
+    db = api(ClientStorage(location))
+    manager = transaction.manager if kind == "the thread's manager" else transaction.TransactionManager()
+    connection = connect(db, manager) if kind == "a handed connection" else in_worker(lambda: connect(db, manager))
+    if begins:
+        in_worker(manager.begin)
+    if has_changes:
+        in_worker(lambda: connection.root().update(order="paid"))
+    db.close()
+    if has_changes:
+        with pytest.raises(ConnectionStateError, match="closed during the transaction"):
+            in_worker(manager.commit)
+        in_worker(manager.abort)
+    for step in (manager.commit, manager.abort, manager.begin, manager.commit, connection.close):
+        in_worker(step)
+    assert read(location) == {}
+
+
+@APIS
+@pytest.mark.parametrize("is_default", [False, True])
+def test_the_closing_thread_has_its_transaction_aborted(location, api, is_default):
+    db, resource = api(ClientStorage(location)), mock.Mock()
+    manager = transaction.manager if is_default else transaction.TransactionManager()
+    connect(db, manager).root()["order"] = "paid"
+    manager.get().join(resource)
+    db.close()
+    assert resource.abort.called
+    manager.commit()
+    assert read(location) == {}
+
+
+def test_more_connections_than_the_pool_keeps_can_be_closed_later(location, in_worker):
+    db = ZODB.DB(ClientStorage(location), pool_size=1)
+    connections = [in_worker(db.open) for _ in range(3)]
+    connections.append(in_worker(lambda: db.open(at=db.lastTransaction())))
+    db.close()
+    for each in connections:
+        in_worker(each.close)
+    assert not any(each.opened for each in connections)
+
+
+@APIS
+@pytest.mark.parametrize("is_slow", [False, True])
+@pytest.mark.parametrize("step", ["tpc_begin", "commit", "tpc_vote", "tpc_finish"])
+@pytest.mark.parametrize("resource_class", ["Products.CMFCore.indexing.QueueTM", "application.Resource"])
+def test_a_commit_in_progress_ends_with_its_true_outcome(
+    location, monkeypatch, api, resource_class, step, is_slow
+):
+    """Beside Plone's queue, the commit takes one request. A slow commit continues only after the close."""
+    db, manager = api(ClientStorage(location)), transaction.TransactionManager()
+    has_arrived, may_continue = threading.Event(), threading.Event()
+
+    def pause(*_):
+        has_arrived.set()
+        assert may_continue.wait(SECONDS)
+
+    module, _, name = resource_class.rpartition(".")
+    steps = dict.fromkeys(("abort", "tpc_begin", "commit", "tpc_vote", "tpc_finish", "tpc_abort"), lambda *_: None)
+    resource = type(name, (), steps | {"__module__": module, "sortKey": lambda _: "zz", step: pause})()
+    connect(db, manager).root()["order"] = "paid"
+    manager.get().join(resource)
+    monkeypatch.setattr(committer, "CLOSE_TIMEOUT_SECONDS", 0 if is_slow else SECONDS)
+    monkeypatch.setattr(committer, "time", mock.Mock(wraps=committer.time, sleep=lambda _: may_continue.set()))
+    with ThreadPoolExecutor(1) as worker:
+        saving = worker.submit(manager.commit)
+        assert has_arrived.wait(SECONDS)
+        db.close()
+        may_continue.set()
+        error = saving.exception(SECONDS)
+    manager.abort()
+    assert error is None or (is_slow and isinstance(error, POSError | TransientError))
+    if not isinstance(error, CommitOutcomeUnknown):
+        assert read(location) == ({"order": "paid"} if error is None else {})
+
+
+@APIS
+def test_busy_threads_learn_which_of_their_commits_are_stored(location, api):
+    db, threads = api(ClientStorage(location)), range(6)
+    with db.transaction() as connection:
+        connection.root().update({number: PersistentMapping(n=0) for number in threads})
+    are_busy = threading.Barrier(len(threads) + 1)
+
+    def count(number):
+        manager = transaction.TransactionManager()
+        own = connect(db, manager).root()[number]
+        for acknowledged in itertools.count():
+            if acknowledged == 3:
+                are_busy.wait(SECONDS)
+            try:
+                own["n"] = acknowledged + 1
+                manager.commit()
+            except (ConnectionStateError, TransientError):
+                manager.abort()
+                return {"n": acknowledged}
+
+    with mock.patch.object(committer, "CLOSE_TIMEOUT_SECONDS", SECONDS), ThreadPoolExecutor(len(threads)) as pool:
+        counts = pool.map(count, threads)
+        are_busy.wait(SECONDS)
+        db.close()
+        assert read(location) == dict(enumerate(counts))
