@@ -8,7 +8,16 @@ from __future__ import annotations
 from collections.abc import Callable
 from pathlib import Path
 
-from docs.generate import cli, client_options, exceptions, helm_values, metrics, node_options, python_api
+from docs.generate import (
+    cli,
+    client_options,
+    exceptions,
+    helm_values,
+    metrics,
+    node_options,
+    python_api,
+    zodb_changes,
+)
 from docs.generate.markdown import ROOT
 
 COMMAND = "python -m docs.generate"
@@ -22,6 +31,7 @@ PAGES: dict[str, Callable[[], list[str]]] = {
     "metrics.md": metrics.render,
     "node-options.md": node_options.render,
     "python-api.md": python_api.render,
+    "zodb-changes.md": zodb_changes.render,
 }
 
 
