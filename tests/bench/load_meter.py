@@ -15,6 +15,8 @@ STORAGE_CALLS = (
     "load", "prefetch", "sync", "poll_invalidations", "afterCompletion", "new_oid", "tpc_begin", "store",
     "storeBlob", "checkCurrentSerialInTransaction", "tpc_vote", "tpc_finish",
 )  # fmt: skip
+#: A wrapper of these steps would make every commit of RaftStorage vote, so they are timed one layer below.
+COMMITTER_CALLS = {"tpc_vote": "vote", "tpc_finish": "finish"}
 
 Figures = dict[str, float]
 
@@ -41,7 +43,27 @@ class LoadMeter:
 
     def time_storage(self, connection: Any) -> None:
         """Measure the time that a ZODB connection spends in its storage."""
-        connection._storage = connection._normal_storage = _TimedStorage(connection._storage, self.figures)
+        adapter = connection._storage
+        committer = getattr(getattr(adapter, "_storage", None), "_committer", None)
+        for name in STORAGE_CALLS:
+            if committer is not None and name in COMMITTER_CALLS:
+                self._time_method(committer, COMMITTER_CALLS[name])
+            elif hasattr(adapter, name):
+                self._time_method(adapter, name)
+
+    def _time_method(self, owner: object, name: str) -> None:
+        if hasattr(method := getattr(owner, name), "is_timed"):  # connections share their committer
+            return
+
+        def timed(*arguments: Any, **options: Any) -> Any:
+            started = time.perf_counter()
+            try:
+                return method(*arguments, **options)
+            finally:
+                self.figures["storage ms"] += 1000 * (time.perf_counter() - started)
+
+        timed.is_timed = True
+        setattr(owner, name, timed)
 
     def measure(self, request: Callable[[], object]) -> Figures:
         self.figures.clear()
@@ -49,22 +71,3 @@ class LoadMeter:
         request()
         self.figures["request ms"] = 1000 * (time.perf_counter() - started)
         return self.figures.copy()
-
-
-class _TimedStorage:
-    def __init__(self, storage: Any, figures: Figures) -> None:
-        self.__providedBy__ = storage.__providedBy__
-        self._storage = storage
-        self._figures = figures
-
-    def __getattr__(self, name: str) -> Any:
-        found = getattr(self._storage, name)
-
-        def timed(*arguments: Any, **options: Any) -> Any:
-            started = time.perf_counter()
-            try:
-                return found(*arguments, **options)
-            finally:
-                self._figures["storage ms"] += 1000 * (time.perf_counter() - started)
-
-        return timed if name in STORAGE_CALLS else found
