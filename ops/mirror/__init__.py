@@ -1,5 +1,6 @@
 """`raftstorage mirror`: a cache of a database's current objects, as JSON in SQLite or PostgreSQL.
 
-`sources` reads transactions, `decoder` turns records into JSON, `schema` defines the tables and views, `target`
-writes them, and `job` decides what to copy. Only the command imports this package.
+`sources` reads transactions, and `decoder` turns records into JSON by the rules of `values`. `schema` defines the
+tables and views, `installation` creates them, `target` writes them, and `job` decides what to copy. `sqlite` and
+`postgresql` implement `dialect`. Only the command imports this package.
 """

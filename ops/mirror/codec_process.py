@@ -1,7 +1,8 @@
 """The child process that runs zodb-json-codec, which a record can make abort, or compute for hours.
 
-The parent sends a pickled list of records. The child first sends an empty frame, and then one frame per record:
-a `HEADER`, followed by the state as JSON or by the reason why there is none.
+A frame is a `HEADER`, followed by a text and a problem, either of which may be empty. The child's first frame
+names its release. The parent then sends a pickled list of records, and gets one frame per record: the state as
+JSON, and what that lacks or why there is none.
 """
 
 from __future__ import annotations
@@ -16,8 +17,8 @@ from struct import Struct
 from raftstorage.ops.inspection.memory_limit import CONTAINER_FRACTION, measure_container_room
 from raftstorage.proto.records import unwrap
 
-#: Whether the frame has a state, and the size of its text.
-HEADER = Struct(">?I")
+#: The sizes of a frame's text and problem.
+HEADER = Struct(">II")
 MAX_MEMORY_BYTES = 1 << 30
 MAX_RECORD_SECONDS = 30
 #: PostgreSQL's `jsonb` accepts every value of this size, but not an array of 2**24 items.
@@ -47,31 +48,31 @@ def _check_state(state: str, database: sqlite3.Connection) -> None:
         raise ValueError("its JSON is nested too deeply, or is invalid")
 
 
-def _send_frame(has_state: bool, text: str) -> None:
-    data = text.encode(errors="replace")
-    sys.stdout.buffer.write(HEADER.pack(has_state, len(data)) + data)
+def _send_frame(text: str, problem: str = "") -> None:
+    text_bytes = text.encode(errors="replace")
+    problem_bytes = problem.encode(errors="replace")
+    sys.stdout.buffer.write(HEADER.pack(len(text_bytes), len(problem_bytes)) + text_bytes + problem_bytes)
     sys.stdout.buffer.flush()  # the parent must know which record has ended this process
 
 
 def main() -> None:
-    from zodb_json_codec import decode_zodb_record_for_pg_json
+    from raftstorage.ops.mirror.values import convert_record, describe_release  # the parent never loads the codec
 
     database = sqlite3.connect(":memory:")
     _limit_resources()
     signal.signal(signal.SIGALRM, signal.SIG_DFL)  # the default action also ends native code
-    _send_frame(False, "")
+    _send_frame(describe_release())
     while True:
         for record in pickle.load(sys.stdin.buffer):  # noqa: S301 - the parent has pickled a list of bytes
             signal.alarm(MAX_RECORD_SECONDS)
             try:
-                _, _, text, _ = decode_zodb_record_for_pg_json(unwrap(record))
+                text, problem = convert_record(unwrap(record))
                 _check_state(text, database)
-                has_state = True
             except Exception as error:  # a record can raise any exception
-                text = (str(error) or type(error).__name__)[:MAX_REASON_CHARS]
-                has_state = False
+                text = ""
+                problem = (str(error) or type(error).__name__)[:MAX_REASON_CHARS]
             signal.alarm(0)
-            _send_frame(has_state, text)
+            _send_frame(text, problem)
 
 
 if __name__ == "__main__":

@@ -16,8 +16,12 @@ from raftstorage.ops.output.errors import CommandError
 from raftstorage.proto.records import may_have_references, record_class, references, unwrap
 
 
+class CodecChanged(Exception):
+    """Another release of the codec or of its rules was installed while a Decoder was in use."""
+
+
 class Content(NamedTuple):
-    """What a record holds. `error` says why `state` is None, or why the references are unknown."""
+    """What a record holds. `error` says what `state` lacks, why it is None, or why the references are unknown."""
 
     class_name: str | None
     references: set[bytes]
@@ -34,7 +38,7 @@ class _CodecProcess:
         self._requests = cast(IO[bytes], self._process.stdin)
         self._responses = cast(IO[bytes], self._process.stdout)
         try:
-            self.receive()
+            self.release, _ = self.receive()
         except EOFError:
             self.stop()
             raise CommandError(
@@ -45,9 +49,10 @@ class _CodecProcess:
         pickle.dump(records, self._requests)
         self._requests.flush()
 
-    def receive(self) -> tuple[bool, str]:
-        has_state, size = HEADER.unpack(self._read(HEADER.size))
-        return has_state, self._read(size).decode()
+    def receive(self) -> tuple[str, str]:
+        """Return the text and the problem of the next frame."""
+        text_size, problem_size = HEADER.unpack(self._read(HEADER.size))
+        return self._read(text_size).decode(), self._read(problem_size).decode()
 
     def _read(self, size: int) -> bytes:
         data = self._responses.read(size)
@@ -68,27 +73,30 @@ class Decoder:
     """Decodes records. The JSON is made in a child process, while this process scans the references."""
 
     def __init__(self) -> None:
-        self._child: _CodecProcess | None = None
+        self._child: _CodecProcess | None = _CodecProcess()
+        #: Decoders with the same release make the same JSON.
+        self.release = self._child.release
 
     def decode(self, records: Sequence[bytes]) -> Iterator[Content]:
         """Yield each record's content. A caller that stops early must call `close`."""
-        for record, (has_state, text) in zip(records, self._convert(records), strict=True):
-            error = None if has_state else text
+        for record, (state, error) in zip(records, self._convert(records), strict=True):
             try:
                 data = unwrap(record)
-                oids = set(references(data)) if may_have_references(data) or not has_state else set()
+                oids = set(references(data)) if may_have_references(data) or not state else set()
             except ValueError as problem:
                 oids = set()
                 error = f"its references are unknown: {problem}"
             found = record_class(record)
-            yield Content(found and found.dotted_name, oids, text if has_state else None, error)
+            yield Content(found and found.dotted_name, oids, state or None, error or None)
 
-    def _convert(self, records: Sequence[bytes]) -> Iterator[tuple[bool, str]]:
+    def _convert(self, records: Sequence[bytes]) -> Iterator[tuple[str, str]]:
         """Yield the child's responses. A record is blamed only if it is the first that a new child gets."""
         done = 0
         while done < len(records):
             first_of_new_child = done if self._child is None else None
             self._child = self._child or _CodecProcess()
+            if self._child.release != self.release:
+                raise CodecChanged(f"{self._child.release} has replaced {self.release}")
             try:
                 self._child.send(records[done:])
                 while done < len(records):
@@ -98,7 +106,7 @@ class Decoder:
                 status = self._child.stop()
                 self._child = None
                 if done == first_of_new_child:
-                    yield False, _explain_exit(status)
+                    yield "", _explain_exit(status)
                     done += 1
 
     def close(self) -> None:

@@ -1,8 +1,9 @@
 """Brings a mirror up to date.
 
 The rule: a generation continues only if it is a proven earlier state of the source, and the source still has every
-change since then. Otherwise a new generation is built beside it. `_find_rebuild_reason` checks this before each
-round, and the source raises SourceChanged if it stops being true during the round.
+change since then, and the decoder is the same. Otherwise a new generation is built beside it.
+`_find_rebuild_reason` checks this before each round. SourceChanged or CodecChanged is raised if it stops being
+true during the round.
 """
 
 from __future__ import annotations
@@ -10,16 +11,19 @@ from __future__ import annotations
 import time
 from collections.abc import Callable, Generator, Iterator
 from contextlib import ExitStack, closing, nullcontext
+from functools import partial
 from typing import NamedTuple
 
 from raftstorage.client.backup.archive import RolledBack
 from raftstorage.client.backup.segment import TransactionHeader
 from raftstorage.client.backup.stores import Missing
 from raftstorage.client.errors import EmbeddedError
-from raftstorage.ops.mirror.decoder import Decoder
-from raftstorage.ops.mirror.engines import TargetUnavailable
+from raftstorage.ops.mirror.decoder import CodecChanged, Decoder
+from raftstorage.ops.mirror.dialect import TargetUnavailable
+from raftstorage.ops.mirror.installation import NEW_TARGET_ADVICE
+from raftstorage.ops.mirror.progress import Progress
 from raftstorage.ops.mirror.sources import GapInHistory, Record, Source, SourceChanged, SourceState, open_source
-from raftstorage.ops.mirror.target import Progress, Target, open_target
+from raftstorage.ops.mirror.target import Target, open_target
 from raftstorage.ops.mirror.writer import RowWriter
 from raftstorage.ops.output.errors import CommandError
 from raftstorage.ops.output.progress import track_bytes
@@ -30,10 +34,10 @@ from transaction.interfaces import TransientError
 
 POLL_SECONDS = 1.0
 BACKOFF_SECONDS = 0.5, 30.0
-#: A run without --follow gives up after this many attempts.
+#: A run gives up after this many attempts, unless it follows and has opened its source and target once.
 MAX_ATTEMPTS = 3
 #: After these errors, a round with new connections may succeed. A backup's segments go Missing when they merge.
-_TRANSIENT = SourceChanged, TargetUnavailable, TransientError, EmbeddedError, Missing, RolledBack
+_TRANSIENT = SourceChanged, CodecChanged, TargetUnavailable, TransientError, EmbeddedError, Missing, RolledBack
 
 
 class Result(NamedTuple):
@@ -59,7 +63,9 @@ class _Round:
     def run(self, *, shows_progress: bool) -> bool:
         """Return whether the mirror has changed."""
         self._require_same_database()
-        if self._target.progress.is_visible and self._target.progress.position == self._state.position:
+        progress = self._target.progress
+        is_current = progress.position == self._state.position and progress.decoder == self._decoder.release
+        if progress.is_visible and is_current:
             return False
         if reason := self._find_rebuild_reason():
             self._begin_generation(reason)
@@ -73,13 +79,11 @@ class _Round:
 
     def _require_same_database(self) -> None:
         progress = self._target.progress
-        if not progress.timeline_ids or progress.timeline_ids & self._state.timeline_ids:
-            return
-        if progress.position.shares_epoch(self._state.position):
+        if not progress.timeline_ids or progress.is_copy_of(self._state.timeline_ids, self._state.position):
             return
         raise CommandError(
             f"cannot update {self._target.name}: it mirrors another database, or the original of a restored one. "
-            f"Nothing was changed. Check --cluster. To start a new mirror, {self._target.describe_removal()}",
+            f"Nothing was changed. Check --cluster. {NEW_TARGET_ADVICE} for a new mirror",
             2,
         )
 
@@ -87,6 +91,10 @@ class _Round:
         progress = self._target.progress
         if progress.position.last_tid == Z64:
             return "it is empty"
+        if progress.decoder != self._decoder.release:
+            return (
+                f"its JSON was made by {progress.decoder or 'an earlier release'}, not by {self._decoder.release}"
+            )
         if (
             compare(progress.position, self._state.position, self._source.find_transaction)
             is not Ancestry.ANCESTOR
@@ -100,8 +108,13 @@ class _Round:
         if self._target.progress.position.last_tid != Z64:
             self._report(f"rebuilding the mirror, because {reason}. Queries see the old rows meanwhile")
         self._state = self._source.read_state(Z64)
-        generation = self._target.progress.generation + 1
-        self._target.commit(Progress(generation, timeline_ids=self._state.timeline_ids, packed=self._state.packed))
+        progress = Progress(
+            generation=self._target.progress.generation + 1,
+            timeline_ids=self._state.timeline_ids,
+            packed=self._state.packed,
+            decoder=self._decoder.release,
+        )
+        self._target.commit(progress)
 
     def _copy_changes(self, shows_progress: bool) -> None:
         is_build = not self._target.progress.is_visible
@@ -158,6 +171,11 @@ class _Round:
                     self._target.commit(self._target.progress)
 
 
+def _is_copy_of(source: Source, progress: Progress) -> bool:
+    state = source.read_state(progress.position.last_tid)
+    return progress.is_copy_of(state.timeline_ids, state.position)
+
+
 class MirrorJob:
     """Mirrors the database at `source` into `target`. `report` receives messages for the operator."""
 
@@ -168,15 +186,16 @@ class MirrorJob:
         self._report = report
         self._rounds: Iterator[Result] | None = None
         self._resources = ExitStack()
+        self._has_connected = False
 
     def run(self, *, follows: bool) -> Iterator[Result]:
-        """Yield the result of each round. Once a follower has caught up, it retries for as long as it runs."""
+        """Yield the result of each round. Once a follower has connected, it retries for as long as it runs."""
         failures = 0
         with self._resources:
             for outcome in run_rounds(self._run_round, _TRANSIENT, BACKOFF_SECONDS):
                 if isinstance(outcome, Failure):
                     failures += 1
-                    if failures == MAX_ATTEMPTS:
+                    if failures == MAX_ATTEMPTS and not (follows and self._has_connected):
                         raise CommandError(f"{outcome.error}. The next run continues where this run has stopped")
                     if outcome.is_new:
                         self._report(f"warning: {outcome.error}. Trying again")
@@ -184,7 +203,6 @@ class MirrorJob:
                 yield outcome
                 if not follows:
                     return
-                failures = MAX_ATTEMPTS
                 time.sleep(POLL_SECONDS)
 
     def _run_round(self) -> Result:
@@ -201,9 +219,10 @@ class MirrorJob:
     def _connect_and_copy(self) -> Generator[Result, None, None]:
         with (
             open_source(self._source_location, self._wait_timeout) as source,
-            open_target(self._target_location) as target,
+            open_target(self._target_location, partial(_is_copy_of, source)) as target,
             closing(Decoder()) as decoder,
         ):
+            self._has_connected = True
             errors = None
             while True:
                 copy = _Round(source, target, decoder, self._report)

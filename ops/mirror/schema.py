@@ -9,8 +9,10 @@ from __future__ import annotations
 from sqlalchemy import BigInteger, Column, DateTime, Index, Integer, MetaData, Table, Text, text
 from sqlalchemy.dialects.postgresql import JSONB
 
-#: Changes whenever an existing mirror cannot be continued.
-FORMAT = 1
+#: Changes whenever the previous release must not continue a mirror.
+FORMAT = 2
+#: Format 1 has the same tables, and gets the new number with its next commit.
+READABLE_FORMATS = frozenset({1, FORMAT})
 
 METADATA = MetaData()
 
@@ -19,7 +21,7 @@ STATE = Table(
     METADATA,
     Column("format", Integer, nullable=False),
     Column("writes", BigInteger, nullable=False),  # counts the commits, so that a run notices another run
-    Column("progress", Text, nullable=False),  # `target.Progress` as JSON
+    Column("progress", Text, nullable=False),  # `Progress` as JSON
     Column("generation", Integer, nullable=False),  # this and the next columns describe the visible rows
     Column("tid", Text),
     Column("time", DateTime(timezone=True)),
@@ -64,8 +66,11 @@ TRANSACTIONS = Table(
 )
 
 _IS_VISIBLE = "generation = (SELECT generation FROM mirror_state)"
+#: Depends on no table, and so still shows after a `DROP TABLE ... CASCADE` that the schema is meant for a mirror.
+MARKER_VIEW = "mirror_marker"
 #: The query of each view, by its name.
 VIEWS = {
+    MARKER_VIEW: "SELECT 'raftstorage mirror' AS owner",
     "mirror": "SELECT tid, time, packed FROM mirror_state",
     "objects": f"SELECT oid, tid, class, size, blob_size, state, error FROM mirror_objects WHERE {_IS_VISIBLE}",
     "refs": f"SELECT source, target FROM mirror_refs WHERE {_IS_VISIBLE}",

@@ -149,14 +149,13 @@ def run_script(home: Path, uri: str, script: str) -> str:
 
 def check_queries(source: str, target: str, expected: list[tuple[str, str, int]]) -> None:
     assert update_mirror(source, target).errors == 0
-    content, types, latest, files, growth, referrers = read_blocks("guide/sql.md", "Examples", "sql")
+    content, latest, files, growth = read_blocks("guide/sql.md", "Examples", "sql")
     large_files = sorted(row for row in query(target, content, files) if row[2] > 10_000_000)
     assert large_files == expected, (large_files, expected)
-    assert query(target, types) and query(target, latest)
+    assert query(target, latest)
     if target.startswith("postgresql://"):
         growth = growth.replace("date(time, '-6 days', 'weekday 1')", "date_trunc('week', time)")
     assert any("ann" in user and size > LARGE_BYTES for _, user, size in query(target, growth))
-    assert query(target, referrers)
     ((blobs,),) = query(target, "SELECT count(*) FROM reachable WHERE blob_size > 10000000")
     print(f"{urlparse(target).scheme or 'sqlite'}: {len(expected)} files, of {blobs} large reachable blobs")
 

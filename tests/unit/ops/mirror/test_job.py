@@ -4,20 +4,20 @@ from __future__ import annotations
 
 import json
 import os
-import pickle
 import shutil
 import signal
-import time
 import zlib
 from contextlib import closing
-from pathlib import Path
+from importlib.metadata import version
+from unittest import mock
 
 import psutil
 import pytest
 from raftstorage.client import ClientStorage
 from raftstorage.client.cluster import Call
 from raftstorage.ops.cli import app
-from raftstorage.ops.mirror import job, writer
+from raftstorage.ops.mirror import decoder, job, writer
+from raftstorage.ops.mirror import target as target_module
 from raftstorage.ops.mirror.decoder import Decoder
 from raftstorage.ops.mirror.target import Target
 from raftstorage.ops.output.errors import CommandError
@@ -26,43 +26,17 @@ from typer.testing import CliRunner
 from ZODB.utils import p64, z64
 
 from tests.support.commands import COMMAND, ForkedProcess
-from tests.support.commits import commit
+from tests.support.mirror_records import pack, read_values, record, write
 from tests.support.mirrors import query, update_mirror
 
 pytestmark = pytest.mark.integration
 
-CLASS = b"\x80\x03cshop\nItem\nq\x00."
-
-
-def record(value=None, refers_to=(), pickled=None):
-    """Return a record whose state is a dict with the value, and a list of references."""
-    references = b"".join(b"C\x08" + p64(number) + b"Q" for number in refers_to)
-    pickled = pickled or pickle.dumps(value, 3)[2:-1]
-    return CLASS + b"\x80\x03}(X\x01\0\0\0v" + pickled + b"X\x01\0\0\0r](" + references + b"eu."
-
-
-def write(source, records, **metadata):
-    """Commit `{oid as a number: record}`."""
-    with closing(ClientStorage(source)) as storage:
-        changes = {}
-        for number, data in records.items():
-            changes[p64(number)] = storage.loadAt(p64(number), storage.lastTransaction())[1], data
-        return commit(storage, changes, **metadata)
-
-
-def pack(source):
-    with closing(ClientStorage(source)) as storage:
-        storage.pack(time.time() + 1, gc=True)
-
-
-def read_values(target, view="objects"):
-    rows = query(target, f"SELECT oid, CAST(state AS TEXT) FROM {view}")  # noqa: S608
-    return {int(oid, 16): state and json.loads(state)["v"] for oid, state in rows}
+REAL_CHILD = decoder._CodecProcess
 
 
 def before_write(monkeypatch, number, action):
-    """Call `action` once, before the mirror's writing statement with this number."""
-    original, calls = Target._write, []
+    """Call `action` once, before the mirror's step with this number that needs the lock for writing."""
+    original, calls = Target._lock, []
 
     def interrupt(*arguments):
         calls.append(None)
@@ -70,15 +44,7 @@ def before_write(monkeypatch, number, action):
             action()
         original(*arguments)
 
-    monkeypatch.setattr(Target, "_write", interrupt)
-
-
-@pytest.fixture
-def source(nodes, monkeypatch):
-    monkeypatch.setattr(job, "BACKOFF_SECONDS", (0, 0))
-    monkeypatch.setattr(job, "POLL_SECONDS", 0)
-    write(nodes.addresses, {0: record("root", [1]), 1: record("page")})
-    return nodes.addresses
+    monkeypatch.setattr(Target, "_lock", interrupt)
 
 
 def test_the_command_makes_a_private_file_and_then_copies_only_changes(source, tmp_path):
@@ -100,14 +66,6 @@ def test_the_command_makes_a_private_file_and_then_copies_only_changes(source, t
     with closing(ClientStorage(source)) as storage:
         listed = storage.cluster.read(Call("list_subscriptions", pb.ListSubscriptions()))
         assert not listed.subscriptions.subscriptions
-
-
-def test_an_empty_file_becomes_private_but_a_mirror_that_was_opened_up_stays_so(source, tmp_path):
-    (target := tmp_path / "m.sqlite").touch()
-    for expected in (0o640, 0o644):
-        target.chmod(0o644)
-        update_mirror(source, str(target))
-        assert target.stat().st_mode & 0o777 == expected
 
 
 def test_no_record_stops_the_mirror_or_its_queries(source, target):
@@ -132,10 +90,10 @@ def test_no_record_stops_the_mirror_or_its_queries(source, target):
 
 
 def test_a_record_is_not_blamed_for_a_child_that_was_killed():
-    with closing(Decoder()) as decoder:
-        list(decoder.decode([record(1)]))
-        os.kill(pid := decoder._child._process.pid, signal.SIGKILL)
-        (content,) = decoder.decode([record(2)])
+    with closing(Decoder()) as running:
+        list(running.decode([record(1)]))
+        os.kill(pid := running._child._process.pid, signal.SIGKILL)
+        (content,) = running.decode([record(2)])
     assert (content.error, psutil.pid_exists(pid)) == (None, False)
 
 
@@ -148,6 +106,64 @@ def test_a_pack_removes_garbage_without_a_rebuild(source, target):
     write(source, {2: record("unreachable, but stored")})
     update_mirror(source, target, messages)
     assert (read_values(target), messages) == ({0: "root", 2: "unreachable, but stored"}, [])
+
+
+def test_garbage_leaves_in_bounded_batches(source, target, monkeypatch):
+    write(source, {number: record(number) for number in range(2, 252)})
+    update_mirror(source, target)
+    pack(source)
+    monkeypatch.setattr(target_module, "MAX_BATCH_OIDS", 100)
+    monkeypatch.setattr(target_module, "MAX_UNREACHABLE_BYTES", 1000)
+    with mock.patch.object(Target, "delete_objects", autospec=True, side_effect=Target.delete_objects) as delete:
+        update_mirror(source, target)
+    assert [len(call.args[1]) for call in delete.call_args_list if call.args[1]] == [100, 100, 50]
+    assert read_values(target) == {0: "root", 1: "page"}
+
+
+def pretend_release(monkeypatch, release):
+    """Make each new child report another release, as a mock of an upgrade of the codec."""
+
+    class Child(REAL_CHILD):
+        def __init__(self):
+            super().__init__()
+            self.release = release
+
+    monkeypatch.setattr(decoder, "_CodecProcess", Child)
+
+
+@pytest.mark.parametrize("writer_of_rows", ["another codec", "format 1"])
+def test_another_release_rebuilds_in_place(source, target, monkeypatch, writer_of_rows):
+    with monkeypatch.context() as patch:
+        pretend_release(patch, "another codec")
+        update_mirror(source, target)
+    if writer_of_rows == "format 1":
+        ((progress,),) = query(target, "SELECT progress FROM mirror_state")
+        progress = progress.replace(', "decoder": "another codec"', "")
+        query(target, "DROP VIEW mirror_marker", f"UPDATE mirror_state SET format = 1, progress = '{progress}'")  # noqa: S608
+    query(target, """UPDATE mirror_objects SET state = '{"v": "old"}'""")
+    query(target, "CREATE VIEW mine AS SELECT * FROM objects", "CREATE TABLE saved AS SELECT * FROM reachable")
+    as_analyst = []
+    if target.startswith("postgresql://"):
+        query(target, "GRANT SELECT ON mine, objects TO pg_monitor")
+        as_analyst = ["SET ROLE pg_monitor"]
+    seen, messages = [], []
+    before_write(monkeypatch, 9, lambda: seen.append(read_values(target, "mine")))
+    update_mirror(source, target, messages)
+    assert seen == [read_values(target, "saved")] == [{0: "old", 1: "old"}]
+    assert read_values(target, "mine") == read_values(target, "mirror_objects") == {0: "root", 1: "page"}
+    assert query(target, *as_analyst, "SELECT count(*) FROM mine JOIN objects USING (oid)") == [(2,)]
+    assert query(target, "SELECT format FROM mirror_state") == [(2,)]
+    assert update_mirror(source, target, messages).transactions == 0
+    assert len(messages) == 1 and "rebuilding" in messages[0]
+
+
+def test_a_decoder_never_mixes_releases(monkeypatch):
+    with closing(Decoder()) as running:
+        assert version("zodb-json-codec") in running.release
+        running.close()
+        pretend_release(monkeypatch, "a later codec")
+        with pytest.raises(decoder.CodecChanged):
+            list(running.decode([record(1)]))
 
 
 def test_a_pack_beyond_the_mirror_causes_a_rebuild(source, target):
@@ -228,33 +244,7 @@ def test_another_database_is_refused(source, target):
     with pytest.raises(CommandError, match="mirrors another database") as refusal:
         update_mirror(f"{source}/blog", target)
     assert read_values(target)[0] == "root"
-    if "DROP" in str(refusal.value):
-        query(target, str(refusal.value).partition("run ")[2].partition(", which")[0])
-    else:
-        Path(target).unlink()
-    update_mirror(f"{source}/blog", target)
-    assert read_values(target) == {0: "blog"}
-
-
-@pytest.mark.parametrize("table", ["orders", "mirror_state"])
-def test_other_tables_are_refused(source, target, table):
-    query(target, f"CREATE TABLE {table} AS SELECT 1 AS format")
-    with pytest.raises(CommandError, match=f"{table}. Nothing was changed"):
-        update_mirror(source, target)
-    assert query(target, f"SELECT * FROM {table}") == [(1,)]  # noqa: S608
-
-
-def test_unusable_targets_are_reported_without_a_password(source, tmp_path, nobody, create_postgresql):
-    (other := tmp_path / "Data.fs").write_bytes(content := b"FS30" + bytes(5000))
-    for target, reason in [
-        (str(other), "not a database"),
-        (f"postgresql://ann:hunter2@{nobody}/shop", "refused"),
-        (f"mysql://ann:hunter2@{nobody}/shop", "give a file name or"),
-        (create_postgresql("LATIN1"), "Use UTF8"),
-    ]:
-        result = CliRunner().invoke(app, ["mirror", target, "--cluster", source])
-        assert result.exit_code and reason in result.output and "hunter2" not in result.output
-    assert other.read_bytes() == content
+    assert "drop" not in str(refusal.value).lower() and "delete" not in str(refusal.value)
 
 
 def test_a_backup_is_mirrored_at_a_point_in_time(source, tmp_path):

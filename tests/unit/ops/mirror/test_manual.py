@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from contextlib import closing
 from datetime import UTC, datetime, timedelta
 
@@ -12,7 +13,7 @@ from persistent import Persistent
 from raftstorage.client import ClientStorage
 from ZODB.blob import Blob
 
-from tests.support.manual import read_blocks
+from tests.support.manual import read_blocks, read_page
 from tests.support.mirrors import query, update_mirror
 
 pytestmark = pytest.mark.integration
@@ -38,14 +39,17 @@ def test_the_queries_run_on_both_targets(nodes, target, tmp_path):
         site.transaction_manager.get().user = "ann"
         site.root()["Application"] = application
     update_mirror(nodes.addresses, target)
-    content, types, latest, files, growth, referrers = read_blocks(PAGE, "Examples", "sql")
+    content, latest, files, growth = read_blocks(PAGE, "Examples", "sql")
     assert query(target, content, files) == [
         ("ann", "/Plone/folder/large", SIZE),
         ("ann", "/Plone/folder/small", 1),
     ]
-    assert query(target, types) == [("File", 2), ("Folder", 1)]
     assert [user for _, _, user in query(target, latest)] == 3 * ["ann"]
-    assert query(target, referrers) == [("0" * 16, "persistent.mapping.PersistentMapping")]
+    reference = "SELECT CAST('{}' AS {}) AS x".format
+    (expression,) = re.findall(r"`(coalesce\(x.*?)`", read_page(PAGE))
+    for text in ('{"@ref": "01"}', '{"@ref": ["01", "a.B"]}'):
+        value = reference(text, "jsonb" if target.startswith("postgresql://") else "text")
+        assert query(target, f"SELECT {expression} FROM ({value}) AS value") == [("01",)]  # noqa: S608
     if target.startswith("postgresql://"):
         growth = growth.replace("date(time, '-6 days', 'weekday 1')", "date_trunc('week', time)")
         query(target, "CREATE ROLE analyst", *read_blocks(PAGE, "Give others only views", "sql"))

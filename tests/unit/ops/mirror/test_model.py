@@ -1,5 +1,6 @@
 """After random commits, undos, deletions, packs, failovers and kills, every mirror equals a model.
 
+On the way, PostgreSQL's standby falls behind, and is then promoted.
 The model keeps plain dicts per transaction. It reads no record, and collects its own garbage.
 """
 
@@ -156,13 +157,13 @@ def check(site, target, *, is_current):
 
 
 @pytest.mark.parametrize("steps", [60, pytest.param(500, marks=pytest.mark.thorough)])
-def test_mirrors_equal_the_model(steps, nodes, rng, tmp_path, create_postgresql, monkeypatch):
+def test_mirrors_equal_the_model(steps, nodes, rng, tmp_path, replicated_postgresql, monkeypatch):
     monkeypatch.setattr(writer, "MAX_BATCH_ITEMS", 7)
     monkeypatch.setattr(target_module, "MAX_BATCH_OIDS", 3)
     backup = str(tmp_path / "backup")
     mirrors = [
         (nodes.addresses, str(tmp_path / "cluster.sqlite")),
-        (nodes.addresses, create_postgresql()),
+        (nodes.addresses, replicated_postgresql.url),
         (f"backup:{backup}", str(tmp_path / "backup.sqlite")),
     ]
     site = Site(nodes, rng, tmp_path)
@@ -194,6 +195,14 @@ def test_mirrors_equal_the_model(steps, nodes, rng, tmp_path, create_postgresql,
             update_mirror(source, target)
         check(site, target, is_current=kill_after != 0)
 
+    def promote():
+        site.edit()
+        run(*mirrors[1])
+        replicated_postgresql.kill_primary()
+        replicated_postgresql.promote_standby()
+        assert query(replicated_postgresql.url, "SELECT tid FROM mirror") != [(max(site.states),)]
+        check(site, replicated_postgresql.url, is_current=False)
+
     actions = {
         site.edit: 10,
         site.undo: 2,
@@ -206,7 +215,10 @@ def test_mirrors_equal_the_model(steps, nodes, rng, tmp_path, create_postgresql,
     with closing(site.db):
         for each in mirrors:
             run(*each)
-        for action in rng.choices(list(actions), list(actions.values()), k=steps):
+        chosen = rng.choices(list(actions), list(actions.values()), k=steps)
+        chosen.insert(steps // 3, replicated_postgresql.detach_standby)
+        chosen.insert(2 * steps // 3, promote)
+        for action in chosen:
             action()
         for finish in (site.fail_over, pack):
             finish()
