@@ -2,6 +2,7 @@
 
     python -m tests.campaigns.plone.copies write SITE_BACKUP NEW_BACKUP OBJECTS [scattered]
     python -m tests.campaigns.plone.copies mirror LOCATION TARGET
+    python -m tests.campaigns.plone.copies reports FILE
     PLONE/bin/python -m tests.campaigns.plone.copies pages BACKUP NEW_DIRECTORY [PATH...]
 
 `write` spreads copies of the site's current records evenly between its transactions, and renumbers all objects in
@@ -9,8 +10,9 @@ the order of their creation. The site works as before, but its own BTrees stay s
 `scattered` instead gives each current record a random oid and position, as if all had been edited since.
 `tests.campaigns.plone.agency` leaves such a site's backup.
 
-`mirror` times a first run and a query of `reachable`. `pages` starts Plone on a mock bucket that delays each
-request by 30 ms, and requests each path twice. Both require Linux.
+`mirror` times a first run and a query of `reachable`, and `reports` times ops/plone/reports.sql on such a mirror.
+`pages` starts Plone on a mock bucket that delays each request by 30 ms, and requests each path twice. They require
+Linux.
 """
 
 from __future__ import annotations
@@ -20,6 +22,7 @@ import random
 import sys
 import time
 from collections.abc import Iterator
+from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 
@@ -32,7 +35,7 @@ from raftstorage.proto.tids import Z64, next_tid
 
 from tests.bench.distant_store import make_record, measure
 from tests.campaigns.plone.site import Site, fetch
-from tests.support.mirrors import query
+from tests.support.mirrors import open_reports, query
 from tests.support.mock_bucket import Bucket, serve_bucket
 
 DELAY_SECONDS = 0.03
@@ -130,6 +133,15 @@ def time_mirror(location: str, target: str) -> None:
     print(f"{reachable:,} are reachable: {time.monotonic() - begun:.1f} s")
 
 
+def time_reports(target: str) -> None:
+    begun, cpu_before = time.monotonic(), time.process_time()
+    with closing(open_reports(target)) as reports:
+        print(f"{time.monotonic() - begun:.1f} s, {time.process_time() - cpu_before:.1f} s CPU")
+        for table in ("items", "owners", "space", "broken_links", "broken_relations"):
+            (rows,) = reports.execute(f"SELECT count(*) FROM plone_{table}").fetchone()  # noqa: S608
+            print(f"plone_{table}: {rows:,} rows")
+
+
 def time_pages(backup: str, directory: str, *paths: str) -> None:
     from raftstorage.client.backup.locations import open_store
 
@@ -161,4 +173,5 @@ def time_pages(backup: str, directory: str, *paths: str) -> None:
 
 
 if __name__ == "__main__":
-    {"write": write_backup, "mirror": time_mirror, "pages": time_pages}[sys.argv[1]](*sys.argv[2:])
+    commands = {"write": write_backup, "mirror": time_mirror, "reports": time_reports, "pages": time_pages}
+    commands[sys.argv[1]](*sys.argv[2:])
