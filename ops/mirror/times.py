@@ -62,7 +62,8 @@ def _find_offset(local: datetime, zone: Any) -> timedelta | None:
         case {"@cls": ["dateutil.tz.tz", "tzoffset"], "@s": {"_offset": {"@td": parts}}}:
             return timedelta(*parts)
         case {"@cls": ["dateutil.tz.tz", "tzfile"], "@s": {"@state": {"_filename": str(file)}}}:
-            return _find_offset_in_file(local, file)
+            # Unlike later releases, dateutil 2 counts a skipped hour as daylight saving time.
+            return max(_open_zone_file(file).utcoffset(local.replace(fold=fold)) or timedelta() for fold in (0, 1))
     return None
 
 
@@ -75,11 +76,10 @@ def _find_offset_of_call(local: datetime, function: str, arguments: Any) -> time
         case "dateutil.tz.tz.tzutc", []:
             return timedelta()
         case "dateutil.tz._tzfile._unpickle", [_, _, str(file), _]:
-            return _find_offset_in_file(local, file)
+            return _open_zone_file(file).utcoffset(local)
     return None
 
 
-def _find_offset_in_file(local: datetime, file: str) -> timedelta | None:
-    """Return the offset in a zone of dateutil, which counts a skipped hour as daylight saving time."""
-    zone = ZoneInfo(file.rpartition("zoneinfo/")[2])
-    return max(zone.utcoffset(local.replace(fold=fold)) or timedelta() for fold in (0, 1))
+def _open_zone_file(file: str) -> ZoneInfo:
+    """Return the zone that a path of the writer's machine names."""
+    return ZoneInfo(file.rpartition("zoneinfo/")[2])
