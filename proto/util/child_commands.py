@@ -42,8 +42,10 @@ def build_python_environment() -> dict[str, str]:
 
 def _list_search_paths(working_directory: Path) -> list[Path]:
     paths = [working_directory / each for each in sys.path]
-    chosen = filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))
-    if any(_is_same_directory(Path(each), working_directory) for each in chosen):
+    # The variable differs from `sys.path` if this process has set it for its children.
+    chosen = [working_directory / each for each in os.environ.get("PYTHONPATH", "").split(os.pathsep) if each]
+    paths += [path for path in chosen if path not in paths]
+    if any(_is_same_directory(path, working_directory) for path in chosen):
         return paths
     if _has_supplied_dependency(working_directory):
         return paths

@@ -61,8 +61,15 @@ def test_the_working_directory_is_passed_on_only_if_needed(
         patch.setenv("PYTHONPATH", variable)
         patch.setattr(sys, "path", [entry.format(tmp_path), "/eggs/ZODB.egg", "lib", "/split:here"])
         patch.setitem(sys.modules, module, SimpleNamespace(__file__=str(tmp_path / file)))
-        found = [Path(each).resolve() for each in list_child_paths()]
+        found = list(dict.fromkeys(Path(each).resolve() for each in list_child_paths()))
     assert found == [tmp_path] * is_kept + [Path("/eggs/ZODB.egg"), tmp_path / "lib"]
+
+
+def test_paths_that_were_set_for_children_stay(monkeypatch):
+    with monkeypatch.context() as patch:
+        patch.setenv("PYTHONPATH", os.pathsep.join(["/plugins", "", "/eggs"]))
+        patch.setattr(sys, "path", ["/eggs"])
+        assert list_child_paths() == ["/eggs", "/plugins"]
 
 
 def test_a_deleted_working_directory_is_omitted(tmp_path, monkeypatch):
