@@ -12,7 +12,7 @@ from raftstorage.proto.util.text import format_count
 
 
 class KeepReason(enum.Enum):
-    """A value completes the sentence "unreferenced objects stay, because". Tenants read it, so it has no names."""
+    """A value is a clause that follows "because". Tenants read it, so it names no database."""
 
     NOT_REQUESTED = "the pack was not asked to collect them"
     MARK = "the database has the keep-garbage mark"
@@ -22,7 +22,7 @@ class KeepReason(enum.Enum):
     NOT_CHOSEN = "the cluster has several databases, and pack-collect does not name this one"
     UNFINISHED_COPY = "an import or restore had not finished, and may refer to any object"
     UNREADABLE = "the references in some records cannot be read"
-    FOREIGN_REFERENCES = "other databases have referred to their oids"
+    FOREIGN_REFERENCES = "other databases refer to their oids, or to oids that lead to them"
 
     @property
     def code(self) -> str:
@@ -31,12 +31,20 @@ class KeepReason(enum.Enum):
 
     @property
     def message(self) -> str:
-        return f"unreferenced objects stay, because {self.value}"
+        return f"unreferenced objects were not removed because {self.value}"
+
+    def describe(self, override: str, count: int = 0) -> str:
+        """Return `message` with the caller's `override`. `count` is `PackState.kept_objects`."""
+        if self not in _OVERRIDABLE:
+            return self.message
+        subject = f"{format_count(count, 'object')} stayed only for that reason. " if count else ""
+        return f"{self.message}. {subject}{override} removes them, even if another database uses them"
 
 
-def describe_foreign_objects(count: int, override: str) -> str:
-    """Describe the objects that stayed for FOREIGN_REFERENCES. `override` is the caller's way to collect them."""
-    return (
-        f"{format_count(count, 'unreferenced object')} stayed only because {KeepReason.FOREIGN_REFERENCES.value}, "
-        f"or to objects that lead to them. {override} deletes them, even if another database uses them"
-    )
+_OVERRIDABLE = frozenset(KeepReason) - {
+    KeepReason.NOT_REQUESTED,
+    KeepReason.UNFINISHED_COPY,
+    KeepReason.UNREADABLE,
+}
+#: The reasons by their `code`. A later release may send other codes.
+REASONS = {reason.code: reason for reason in KeepReason}

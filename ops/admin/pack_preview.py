@@ -22,6 +22,7 @@ from raftstorage.ops.inspection.log import printable
 from raftstorage.ops.inspection.pickle_reader import summarize
 from raftstorage.ops.oid_map import OidMap
 from raftstorage.ops.output.progress import track_bytes, track_items
+from raftstorage.proto.kept_garbage import KeepReason
 from raftstorage.proto.records import references, unwrap
 from raftstorage.proto.tids import Z64, format_tid_time, next_tid
 from raftstorage.proto.util.text import format_count, format_size
@@ -51,6 +52,15 @@ class PackPreview:
 
     def as_json(self) -> dict[str, Any]:
         return vars(self) | {"tid": self.tid.hex(), "dry_run": True}
+
+    @property
+    def kept_reason(self) -> KeepReason | None:
+        """Why the nodes would keep garbage, if the command has left the decision to them."""
+        if not self.tid:
+            return None
+        if not self.collect:
+            return KeepReason.MARK
+        return KeepReason.UNREADABLE if self.problem else None
 
     def lines(self) -> Iterator[str]:
         if not self.tid:

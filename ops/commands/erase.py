@@ -13,7 +13,7 @@ from raftstorage.ops.output.progress import TerminalProgress
 from raftstorage.ops.output.terminal import cli_command, echo, print_result
 from raftstorage.proto import admin_pb2 as pb
 from raftstorage.proto.addresses import is_embedded
-from raftstorage.proto.kept_garbage import KeepReason
+from raftstorage.proto.kept_garbage import REASONS
 from rich.progress import TaskID
 
 
@@ -80,9 +80,8 @@ def _describe_unfinished_pack(name: str, is_deferred: bool) -> str:
 
 
 def _format_kept_garbage(result: EraseResult) -> Iterator[str]:
-    explanations = {reason.code: reason.value for reason in KeepReason}
     for name, code in result.kept_garbage.items():
-        why = explanations.get(code, code)
+        why = REASONS[code].value if code in REASONS else code
         yield f"warning: database {name} may have unreferenced objects, which are not erased, because {why}"
 
 

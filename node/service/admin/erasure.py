@@ -17,7 +17,7 @@ from raftstorage.node.datadir.old_copies import has_test_restore
 from raftstorage.node.engine.engine import Engine
 from raftstorage.node.engine.types import Z64, ErasureStep, OperationInterrupted
 from raftstorage.node.integrity.checks import CheckFailed
-from raftstorage.node.pack.kept_garbage import find_pack_reason
+from raftstorage.node.pack.kept_garbage import find_possible_reason
 from raftstorage.node.replica.driver import LeadershipLost
 from raftstorage.node.replica.erasure import POLL_SECONDS, Eraser, ErasureParts, NotErased
 from raftstorage.node.service.admin.errors import AdminError
@@ -138,6 +138,8 @@ class _Run:
                 await self._eraser.inspect()
             case pb.EraseRequest.VERIFY:
                 await self._wait_for_packs()
+                if not self._has_begun_rewriting:
+                    await self._eraser.require_space()
                 digests = await self._verify(request.tids)
             case pb.EraseRequest.REWRITE:
                 await self._wait_for_packs()
@@ -188,7 +190,7 @@ class _Run:
                 del self._unfinished[number]
             elif not (engine.packs.is_removing or _waits_for_subscriber(engine, tid)):
                 del self._unfinished[number]
-                if reason := find_pack_reason(engine, self._databases):
+                if reason := find_possible_reason(engine, self._databases):
                     self._kept[name] = reason.code
 
     async def _wait_for_packs(self) -> None:
