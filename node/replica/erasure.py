@@ -128,7 +128,7 @@ class Eraser:
         """Start a new segment, and delete all earlier ones."""
         driver, wal = self._driver, self._parts.wal
         self._on_step(ErasureStep(LOG_PHASE))
-        await self._require_space(lambda: wal.next_segment_bytes - self._measure_spare())
+        await self.require_space()
         sequence = wal.newest_sequence
         await driver.in_writer(partial(wal.end_segment, sequence))
 
@@ -197,7 +197,12 @@ class Eraser:
         gauge = self._parts.disk.gauge
         return disk_usage(self._parts.directory).free - gauge.unwritten - gauge.reserve * 5 // 4
 
-    async def _require_space(self, measure_missing: Callable[[], int]) -> None:
+    async def require_space(self) -> None:
+        """Check that the first step fits, which is a new segment of the log. Later steps make their own checks."""
+
+        def measure_missing() -> int:
+            return self._parts.wal.next_segment_bytes - self._measure_spare()
+
         if await self._parts.in_thread(measure_missing) > 0:
             await self._reclaim()
             if (missing_bytes := await self._parts.in_thread(measure_missing)) > 0:
