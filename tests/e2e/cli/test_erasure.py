@@ -3,7 +3,7 @@
 import io
 import os
 import subprocess
-from contextlib import ExitStack, closing
+from contextlib import closing
 
 import rocksdict
 import ZODB
@@ -11,10 +11,10 @@ import zstandard
 from persistent.mapping import PersistentMapping
 from raftstorage.client import ClientStorage
 from raftstorage.client.cluster.catalog import Catalog
-from raftstorage.ops.local import free_ports
 from ZODB.blob import Blob
 
-from tests.support.commands import COMMAND, ForkedProcess, install_forking_command
+from tests.support.command_helpers import raftstorage
+from tests.support.commands import install_forking_command
 from tests.support.manual import read_blocks
 
 SECONDS = 120
@@ -51,21 +51,31 @@ def test_the_printed_steps_erase_what_a_pack_leaves(start_cluster, tmp_path, rng
         with db.transaction() as connection:
             del connection.root()["erased"]
 
-    steps = "".join(read_blocks("operations/packing.md", "A pack does not erase data"))
-    steps = steps.replace("node-1:7441", old.addresses).replace("s3://bucket", str(tmp_path))
-    environment = os.environ | {"PATH": install_forking_command(tmp_path / "bin")}
-    subprocess.run(["bash", "-ec", steps], cwd=tmp_path, env=environment, check=True, timeout=SECONDS)
-    old.stop_all()
-    first, second = (f"127.0.0.1:{port}" for port in free_ports(2))
-    with ExitStack() as stack:
-        for name, *options in (("restored", first), ("joined", second, "--join", first)):
-            arguments = ["serve", "--dir", str(tmp_path / name), "--listen", *options]
-            node = stack.enter_context(ForkedProcess(COMMAND, arguments, tmp_path / "nodes.log"))
-            stack.callback(node.terminate)
-        with open_shop(second, "new cache") as db, db.transaction() as connection:
-            assert list(connection.root()) == ["kept"]
+    def run(steps):
+        steps = steps.replace("node-1:7441", old.addresses)
+        subprocess.run(["bash", "-ec", steps], cwd=tmp_path, env=environment, check=True, timeout=SECONDS)
 
-    assert find_markers(old.node_directory(0)) == find_markers(tmp_path / "all") == ERASED | KEPT
+    environment = os.environ | {"PATH": install_forking_command(tmp_path / "bin")}
+    run("raftstorage backup old --all --cluster node-1:7441")
+    run(*read_blocks("operations/packing.md", "One person"))
+    assert find_markers(old.node_directory(0) / "log") == ERASED | KEPT
+    run(read_blocks("operations/packing.md", "Erase data")[0])
+    run("raftstorage backup clean --all --cluster node-1:7441; raftstorage restore clean --all --dir restored")
+    with open_shop(old.addresses, "new cache") as db, db.transaction() as connection:
+        assert list(connection.root()) == ["kept"]
+    old.stop_all()
+
+    assert find_markers(tmp_path / "old") == ERASED | KEPT
     assert "erased blob" in find_markers(tmp_path / "old cache")
-    for name in ("clean", "restored", "joined"):
-        assert find_markers(tmp_path / name) == KEPT, name
+    for directory in (old.node_directory(0), tmp_path / "clean", tmp_path / "restored"):
+        assert find_markers(directory) == KEPT, directory
+
+
+def test_only_the_role_for_the_whole_cluster_erases_over_tls(start_cluster, tmp_path):
+    cluster = start_cluster(1, tls=True)
+    authority = cluster.directory / "certs"
+    for role, status in (("writer", 1), ("writer/shop", 1), ("operator", 0)):
+        name = role.replace("/", "-")
+        assert raftstorage("certs", "issue", f"as-{name}", "--role", role, "--dir", str(authority)).returncode == 0
+        assert raftstorage("erase", cluster.addresses, "--tls", str(authority / f"as-{name}")).returncode == status
+        assert (cluster.status(0, 30).first_index > 1) == (status == 0)
