@@ -174,6 +174,7 @@ EVENTS: dict[str, Callable[[Target, Any], Work]] = {
     "follow": lambda target, storage: partial(read_as_secondary_site, storage),
     "busy-client": lambda target, storage: partial(load_without_pause, storage),
     "verify": lambda target, storage: partial(target.run_command, "verify"),
+    "erase": lambda target, storage: partial(target.run_command, "erase"),
     "pack": lambda target, storage: partial(pack, storage),
     "pack-beside-thread": lambda target, storage: partial(pack_beside_thread, storage),
 }

@@ -6,6 +6,7 @@ from tests.campaigns.kubernetes import (
     access,
     alerts,
     copies,
+    erasure,
     features,
     machines,
     operations,
@@ -39,6 +40,7 @@ LANES = (
         "read-replicas": operations.check_read_replicas,
         "replace-volume": operations.check_replace_volume,
         "drill": operations.check_drill,
+        "erasure": erasure.check_erasure,
         "backup": recovery.check_backup,
         "quorum-loss": recovery.check_quorum_loss,
         "resize": operations.check_resize,  # last, because there are no 40Gi volumes for new claims

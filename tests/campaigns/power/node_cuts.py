@@ -8,6 +8,7 @@ import itertools
 
 from tests.campaigns.power import unsynced_node
 from tests.campaigns.power.cluster import NODES
+from tests.campaigns.power.rig import POLL_SECONDS
 
 #: A writer that only keeps the nodes busy pauses this long after each commit, to save CPU time.
 WRITER_PAUSE_SECONDS = 0.1
@@ -235,6 +236,48 @@ def pack(rig):
 
 def _count_pack_requests(rig):
     return sum(rig.cluster.log_path(i).read_bytes().count(b"pack requested") for i in NODES)
+
+
+def erasure(rig):
+    """Cut while a node replaces its files, beside a writer. The erasure must then succeed when it is repeated."""
+    rig.start_nodes()
+    while True:
+        rig.write("linked", 3)
+        rig.write("records", 2)
+        rig.run_command("pack", "--days=0", *rig.cluster_options)
+        rig.start_writer("small", pause=WRITER_PAUSE_SECONDS)
+        sign = rig.notes["file"] = rig.random.choice(
+            ["log/*.segment", "db*/*.linking", "db*/*.linking", "db*/*.blob"]
+        )
+        has_sign = rig.watch_for_file(_choose_directory(rig), sign)
+        command = rig.spawn_command("erase", *rig.cluster_options)
+        rig.wait(sign, lambda: has_sign() or command.poll() is not None, POLL_SECONDS / 10)  # noqa: B023
+        rig.delay(0.2)
+        rig.cut(command)
+        rig.recover()
+        rig.run_command("erase", *rig.cluster_options)
+        rig.check()
+        yield
+
+
+def embedded_erasure(rig):
+    """Cut at one step of an erasure. Its command runs the node, and so logs each sync, rename and deletion."""
+    location = f"embedded:{rig.output / 'database'}"
+
+    def prepare():
+        rig.write("linked", 2, location)  # from another file system, so the blobs pass through the log
+        rig.run_command("pack", "--days=0", location)
+
+    prepare()
+    steps = rig.count_steps("erase", location)
+    while True:
+        prepare()
+        rig.cut_during(steps, "erase", location)
+        rig.check(location)
+        rig.verify(location)
+        rig.run_command("erase", location)
+        rig.check(location)
+        yield
 
 
 def snapshot(rig):

@@ -38,6 +38,8 @@ KINDS = {
         Kind(node_cuts.flush, 6, 3),
         Kind(node_cuts.compaction, 5, 3),
         Kind(node_cuts.pack, 8, 4),
+        Kind(node_cuts.erasure, 10, 5),
+        Kind(node_cuts.embedded_erasure, 16, 8),
         Kind(node_cuts.snapshot, 4, 1),
         Kind(node_cuts.embedded, 12, 6),
         Kind(node_cuts.embedded_shutdown, 10, 5),

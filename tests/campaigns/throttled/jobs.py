@@ -151,10 +151,17 @@ def prepare_pack(cluster, db, megabytes):
     return pack
 
 
+def prepare_erasure(cluster, db, megabytes):
+    """Every file of the log has live images, so the erasure copies them all."""
+    _fill_cluster(db, megabytes)
+    return lambda: cluster.run_command("erase")
+
+
 JOBS = {
     "video": prepare_video,
     "images": prepare_images,
     "catalog": prepare_catalog,
     "rebuild": prepare_rebuild,
     "pack": prepare_pack,
+    "erase": prepare_erasure,
 }
