@@ -302,6 +302,17 @@ class ShellOnBackup(Shell, row="shell --read-only"):
         super().check_done(name, 2)
 
 
+class Erase(Operation, row="erase"):
+    names, uses_stores = NAMES, False
+
+    def arguments(self):
+        self.before = {name: self.world.describe(name) for name in NAMES}
+        return self.world.nodes.addresses, "--timeout", "30"
+
+    def check_done(self, name):
+        assert self.world.describe(name) == self.before[name]
+
+
 class Pack(Operation, row="pack"):
     uses_stores = False
 
