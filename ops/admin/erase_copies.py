@@ -6,6 +6,7 @@ import re
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
+from raftstorage.ops.backups.subscribers import MAX_NAME_CHARACTERS
 from raftstorage.proto import admin_pb2 as pb
 from raftstorage.proto.databases import format_names
 from raftstorage.proto.settings.upkeep import BACKUP_TRY
@@ -44,12 +45,15 @@ def _list_known_copies(status: pb.StatusReply) -> Iterator[UntouchedCopy]:
         yield UntouchedCopy("backup", backup, f"{retention}. No prune deletes a dropped database")
         if "backup-image" in options:
             yield UntouchedCopy("image", backup, "base images have what the backup had when they were made")
-    for name in sorted({copy.name for database in status.databases for copy in database.copies}):
+    locations = [backup]
+    for name in dict.fromkeys(copy.name for database in status.databases for copy in database.copies):
         if name.startswith(SITE_SUBSCRIBER_PREFIX):
             yield UntouchedCopy("site", name.removeprefix(SITE_SUBSCRIBER_PREFIX), "drop and erase there too")
             continue
         location = _SUBSCRIBER_SUFFIX.sub("", name)
-        if not (backup and backup.endswith(location)):  # a long name lacks the beginning of its location
+        is_cut = len(name) >= MAX_NAME_CHARACTERS  # such a name lacks the beginning of its location
+        if not any(each == location or (is_cut and each.endswith(location)) for each in locations):
+            locations.append(location)
             yield UntouchedCopy("backup", location, "with its base images, until the retention of its own prunes")
     for site in sorted({database.followed.site for database in status.databases} - {""}):
         yield UntouchedCopy("site", site, "drop and erase there too")

@@ -303,11 +303,13 @@ class ShellOnBackup(Shell, row="shell --read-only"):
 
 
 class Erase(Operation, row="erase"):
+    """It fails where an earlier pack waits for the backup."""
+
     names, uses_stores = NAMES, False
 
     def arguments(self):
         self.before = {name: self.world.describe(name) for name in NAMES}
-        return self.world.nodes.addresses, "--timeout", "30"
+        return self.world.nodes.addresses, "--timeout", "5"
 
     def check_done(self, name):
         assert self.world.describe(name) == self.before[name]
