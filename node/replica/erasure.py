@@ -15,7 +15,7 @@ from typing import TypeVar, cast
 
 from raftstorage.node.datadir.disk_space import DiskWatcher, disk_usage
 from raftstorage.node.datadir.old_copies import list_inactive_databases, list_snapshots
-from raftstorage.node.engine.blob_data.chunk_erasure import ChunkEraser, ChunkMismatch, sync_database_directory
+from raftstorage.node.engine.chunk_erasure import ChunkEraser, ChunkMismatch, sync_database_directory
 from raftstorage.node.engine.types import EngineError, EngineWriteError, ErasureStep
 from raftstorage.node.replica.db_compaction import ReclaimGate, reclaim
 from raftstorage.node.replica.driver import Driver

@@ -6,7 +6,6 @@ import re
 from collections.abc import Iterator, Sequence
 from typing import NamedTuple
 
-from raftstorage.ops.backups.subscribers import MAX_NAME_CHARACTERS
 from raftstorage.proto import admin_pb2 as pb
 from raftstorage.proto.databases import format_names
 from raftstorage.proto.settings.upkeep import BACKUP_TRY
@@ -14,6 +13,8 @@ from raftstorage.proto.sites import SITE_SUBSCRIBER_PREFIX
 
 #: What follows the location in a backup's subscriber name: the directory of a named database, and the backup's id.
 _SUBSCRIBER_SUFFIX = re.compile(r"(/databases/[0-9a-f]{32})? \S+$")
+#: A subscriber name of this length has lost the beginning of its location.
+MAX_SUBSCRIBER_CHARS = 100
 
 
 class UntouchedCopy(NamedTuple):
@@ -51,7 +52,7 @@ def _list_known_copies(status: pb.StatusReply) -> Iterator[UntouchedCopy]:
             yield UntouchedCopy("site", name.removeprefix(SITE_SUBSCRIBER_PREFIX), "drop and erase there too")
             continue
         location = _SUBSCRIBER_SUFFIX.sub("", name)
-        is_cut = len(name) >= MAX_NAME_CHARACTERS  # such a name lacks the beginning of its location
+        is_cut = len(name) >= MAX_SUBSCRIBER_CHARS
         if not any(each == location or (is_cut and each.endswith(location)) for each in locations):
             locations.append(location)
             yield UntouchedCopy("backup", location, "with its base images, until the retention of its own prunes")

@@ -7,7 +7,7 @@ import threading
 from contextlib import ExitStack, closing
 
 import pytest
-from raftstorage.node.engine.blob_data import chunk_erasure
+from raftstorage.node.engine import chunk_erasure
 from raftstorage.node.engine.store.rocksdb import RocksStore
 from raftstorage.node.replica import erasure
 from raftstorage.node.service.admin import erasure as service
