@@ -11,11 +11,10 @@ to copy. The records and uploads *own* chunks, which are looked up by key, and m
 from __future__ import annotations
 
 import os
-import sqlite3
 from collections.abc import Callable, Generator, Iterable, Iterator
 from contextlib import closing, contextmanager
 from pathlib import Path
-from typing import IO, Literal, NamedTuple
+from typing import IO, TYPE_CHECKING, Literal, NamedTuple
 
 import google_crc32c
 from raftstorage.node.engine.blob_data.chunk_store import ChunkStore
@@ -36,6 +35,9 @@ from raftstorage.node.engine.types import EngineError, EngineWriteError, Erasure
 from raftstorage.node.engine.verify import scan_batches
 from raftstorage.proto.util.files import BULK_SYNC_BYTES, sync, sync_directory
 from raftstorage.proto.util.presence import exists
+
+if TYPE_CHECKING:
+    import sqlite3
 
 SCAN_PHASE, COPY_PHASE = "finding blobs", "rewriting blob files"
 #: Limits on the rows that one step of a scan reads. It holds the GIL for about a millisecond.
@@ -89,6 +91,10 @@ class _ExtentIndex:
 
 @contextmanager
 def _open_index(path: Path) -> Iterator[_ExtentIndex]:
+    try:
+        import sqlite3  # Nothing else in a node needs it, and some builds of Python lack it.
+    except ImportError as error:
+        raise OSError(f"cannot list the blob chunks: this Python has no sqlite3 module ({error})") from error
     path.unlink(missing_ok=True)
     try:
         with closing(sqlite3.connect(path, check_same_thread=False)) as connection:

@@ -84,7 +84,7 @@ def acknowledges_uncommitted_chunks() -> AbstractContextManager[object]:
 
 def removes_files_that_blobs_need() -> AbstractContextManager[object]:
     """Delete blob files as soon as the log no longer uses them."""
-    return mock.patch.object(linked_files, "_scan_extents", lambda store: iter(()))
+    return mock.patch.object(linked_files, "scan_extents", lambda store, batch_size: iter(()))
 
 
 def omits_the_active_segment_from_checkpoints() -> AbstractContextManager[object]:
