@@ -163,7 +163,8 @@ def describe_item(item):
 edit_site()
 indexes = site.portal_catalog._catalog.indexes
 tools = {
-    "/Plone/portal_catalog/Indexes/UID": indexes["UID"]._index._firstbucket,
+    "/Plone/portal_catalog/Indexes/UID": indexes["UID"]._index,
+    "/Plone/portal_registry": site.portal_registry.records._values._firstbucket,
     "/Plone/portal_catalog/Indexes/SearchableText": indexes["SearchableText"].index._wordinfo,
     "/Plone/portal_catalog": site.portal_catalog._catalog.data,
     "/Plone/acl_users/source_users": site.acl_users.source_users._user_passwords,
