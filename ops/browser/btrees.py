@@ -66,12 +66,13 @@ class Node(NamedTuple):
     """A node of a BTree.
 
     A leaf has `items`: alternating keys and values, or only keys in a set. An interior node has `children` and
-    `keys`, which holds the first key of every child except the first.
+    `keys`, which holds the first key of every child except the first. `following` is the next leaf of a leaf.
     """
 
     items: Sequence[Any]
     children: Sequence[Reference]
     keys: Sequence[Any]
+    following: Reference | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,6 +98,11 @@ def is_tree(class_name: str, state: Any) -> bool:
     Subclasses are recognised by the structure of their state.
     """
     return _btree_kind(class_name) != "" or _is_interior_node(state) or _inline_leaf_state(state) is not None
+
+
+def is_leaf(class_name: str) -> bool:
+    """Return whether the class is that of a BTree's leaves. Such an object can also be a container of its own."""
+    return _btree_kind(class_name) in _LEAF_KINDS
 
 
 def _btree_kind(class_name: str) -> str:
@@ -188,7 +194,8 @@ class Tree:
             if _is_interior_node(state):
                 return Node((), state[0][::2], state[0][1::2])
             state = _inline_leaf_state(state)
-        return Node(_leaf_items(class_name, state), (), ())
+        last = state[-1] if isinstance(state, tuple) and state else None
+        return Node(_leaf_items(class_name, state), (), (), last if isinstance(last, Reference) else None)
 
     def _load_child(self, reference: Reference, level: int) -> Node:
         self._loads_left -= 1
@@ -238,6 +245,14 @@ class Tree:
             node = self._load_child(node.children[number], len(found))
         keys = node.items[:: self._stride]
         return (*found, bisect_left(keys, True, key=lambda key: not is_key_less(key, target)))
+
+    def find_next_leaf(self) -> Reference | None:
+        """Return the leaf after the last leaf. Only a node inside a larger tree has one."""
+        node, level = self._root, 0
+        while node.children:
+            node = self._load_child(node.children[-1], level)
+            level += 1
+        return node.following
 
     def first_key(self) -> Any:
         """Return the first key that is not None, which shows the type of the keys."""

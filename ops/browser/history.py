@@ -20,6 +20,7 @@ from raftstorage.ops.browser.changes import (
     list_nodes,
 )
 from raftstorage.ops.browser.diff import Change, diff_records, diff_value
+from raftstorage.ops.browser.parts import MAY_HAVE_ARRIVED, MAY_HAVE_LEFT, list_split_leaves, may_be_part
 from raftstorage.ops.browser.snapshot import Snapshot, references_in
 from raftstorage.ops.browser.source import BLOB_CLASS, Revision, Source
 from raftstorage.ops.browser.urls import Location
@@ -81,7 +82,7 @@ def read_state(source: Source, location: Location, at: bytes) -> State:
     if found is None:
         return State()
     if location.element_path:
-        element = view.find_element(found, location.element_path)
+        element = view.find_element(found, location.element_path, follows_leaves=location.is_opened_by_oid)
         return State([found, *view.loaded_nodes], NOTHING if element is None else element.value)
     if not is_collection(found.record):
         nodes = list_nodes(view, children_of(found.record.state))
@@ -105,18 +106,25 @@ def compare(source: Source, location: Location, transaction: Any, groups: Sequen
         old, new = _read_written_states(before, after, location.oid, groups)
     else:
         old, new = (read_state(source, location, view.at) for view in (before, after))
+    is_part = any(may_be_part(location, state.records[0]) for state in (old, new) if state.records)
+    if is_part and old.records and new.records and not (groups or location.element_path):
+        leaves = list_split_leaves(before, after, old.records, new.records[0])
+        new = State([*new.records, *(leaves or ())], is_complete=new.is_complete and leaves is not None)
+    arrival = MAY_HAVE_ARRIVED if is_part and not (old.records or groups) else ""
     if problem := next((each.record.problem for each in (*old.records, *new.records) if each.record.problem), ""):
         return Difference(note=f"{UNREADABLE}: {problem}")
     try:
         if location.element_path:
-            return Difference(diff_value(old.value, new.value))
+            has_left = is_part and new.value is NOTHING and len(location.element_path) == 1
+            changes = diff_value(old.value, new.value)
+            return Difference(changes, (MAY_HAVE_LEFT if has_left else arrival) if changes else "")
         if not new.records:
             return Difference(is_gone=True)
         if new.records[0].record.class_name == BLOB_CLASS:
             return Difference(note=_describe_blob(source, old, new), is_new=not old.records)
         if not (old.is_complete and new.is_complete):
             return Difference(note=TOO_MANY_NODES, is_new=not old.records)
-        note = "" if all(each.is_certain for each in groups) else UNLISTED_NODES
+        note = arrival if all(each.is_certain for each in groups) else UNLISTED_NODES
         return Difference(_compare_objects(before, old, after, new), note, is_new=not old.records)
     except ComparisonTooLarge:
         return Difference(note=TOO_LARGE)

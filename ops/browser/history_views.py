@@ -9,7 +9,6 @@ from itertools import islice
 from typing import Any
 
 from flask import render_template, request, url_for
-from raftstorage.client.cluster.calls.times import resolve_point
 from raftstorage.ops.browser.changes import (
     MAX_COMPARED_RECORDS,
     Group,
@@ -32,11 +31,13 @@ from raftstorage.ops.browser.urls import (
     pagination_urls,
     requested_location,
     requested_offset,
+    resolve_until,
 )
-from raftstorage.ops.browser.values import NOTHING, class_name, escape_text, to_python
-from raftstorage.ops.browser.views import header_context
+from raftstorage.ops.browser.values import NOTHING, class_name, escape_text, look_alike, to_python
+from raftstorage.ops.browser.views import check_reachable, header_context
 from raftstorage.ops.inspection.log import decode_extension
 from raftstorage.ops.inspection.packs import is_packed
+from raftstorage.ops.inspection.pickle_reader import Reference
 from raftstorage.proto.tids import MAX_TID, Z64, parse_tid, previous_tid
 
 #: The maximum number of changes shown for one object, at first and on each page that continues its changes.
@@ -86,9 +87,11 @@ class HistoryPages:
             for transaction, difference in islice(history, 1 if requested_offset("skip") else PAGE_SIZE)
         ]
         rest = history.unexamined
+        header = header_context(view, location, view.find(location.oid), "history")
         return render_template(
             "history.html",
-            **header_context(view, location, view.find(location.oid), "history"),
+            **header,
+            is_reachable=check_reachable(self._reference_index, location, header["trail"]),
             history=history,
             revisions=revisions,
             newer=location_url(location, "history") if "until" in request.args else "",
@@ -98,7 +101,7 @@ class HistoryPages:
     def transactions(self) -> Any:
         until, user = (request.args.get(name, "").strip() for name in ("until", "user"))
         found = self._source.transactions(
-            resolve_point(self._source.storage, until) if until else MAX_TID, LIST_PAGE_SIZE + 1, user
+            resolve_until(self._source.storage, until) if until else MAX_TID, LIST_PAGE_SIZE + 1, user
         )
         return render_template(
             "transactions.html",
@@ -199,19 +202,37 @@ def _render_change(change: Change, before: ValueRenderer, after: ValueRenderer) 
     are_texts = isinstance(old, str) and isinstance(new, str)
     if are_texts and (max(len(old), len(new)) > _MAX_SHORT_TEXT_CHARS or "\n" in old + new):
         spans = diff_text(old, new)
-        shown = RenderedChange(
-            change.step, None, None, [each._replace(text=escape_text(each.text)) for each in spans]
+        is_exact = look_alike(
+            *("".join(each.text for each in spans if each.kind == side) for side in ("old", "new"))
         )
+        pieces = [each._replace(text=escape_text(each.text, is_exact=is_exact)) for each in spans]
+        shown = RenderedChange(change.step, None, None, pieces)
         texts = ["".join(each.text for each in spans if each.kind != other) for other in ("new", "old")]
         if texts != [old, new]:
             shown.old_url = before.link_value(change.path)
             shown.new_url = after.link_value(change.path)
         return shown
-    return RenderedChange(
+    shown = RenderedChange(
         change.step,
         None if old is NOTHING else before.render(old, change.path),
         None if new is NOTHING else after.render(new, change.path),
     )
+    if (
+        shown.old
+        and shown.new
+        and look_alike(shown.old.text + shown.old.summary, shown.new.text + shown.new.summary)
+    ):
+        _distinguish(shown.old, old)
+        _distinguish(shown.new, new)
+    return shown
+
+
+def _distinguish(side: RenderedValue, value: Any) -> None:
+    """Add what makes one side of a change differ from the other, which looks the same."""
+    if isinstance(value, Reference):
+        side.text += f" 0x{int(value.oid, 16):x}"
+    elif isinstance(value, str):
+        side.text = escape_text(value, is_exact=True)
 
 
 def _transaction_context(transaction: Any) -> dict[str, Any]:

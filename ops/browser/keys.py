@@ -64,6 +64,13 @@ def find_element(elements: Iterable[Element], token: str) -> Element | None:
     return next((each for each in elements if create_token(each) == wanted), None)
 
 
+def is_after_last_key(tree: Tree, token: str) -> bool:
+    """Return whether the key in `token` sorts after all keys of the tree, or has an unknown order."""
+    with suppress(ValueError):
+        return next(tree.items(tree.find(_decode_key(token))), None) is None
+    return True
+
+
 def find_tree_element(tree: Tree, token: str) -> Element | None:
     """Return the item that `token` names. Raises ValueError if a scan is too long."""
     items: Iterable[Item] = tree.items()

@@ -41,6 +41,7 @@ class Listing:
         is_sorted: True if the user can jump to a key. Otherwise the user can filter the items by text.
         error: Why the page does not start at the requested key.
         missing: The item that the user has looked for, if it is absent.
+        has_unsearched_objects: The filter has not searched the attributes of the objects that the items refer to.
     """
 
     size: Size
@@ -50,6 +51,7 @@ class Listing:
     is_sorted: bool = False
     error: str = ""
     missing: Element | None = None
+    has_unsearched_objects: bool = False
 
 
 def paginate_elements(elements: Sequence[Element], begin: str, query: str) -> Listing:
@@ -70,6 +72,7 @@ def paginate_elements(elements: Sequence[Element], begin: str, query: str) -> Li
         str(max(0, first - PAGE_SIZE)) if first else "",
         str(first + PAGE_SIZE) if first + PAGE_SIZE < len(numbers) else "",
         missing=_guess_item(elements, query) if query and not numbers else None,
+        has_unsearched_objects=bool(query) and any(isinstance(each.value, Reference) for each in elements),
     )
 
 
@@ -164,8 +167,9 @@ def build_table(
     references = [each.value for each in listing.elements if isinstance(each.value, Reference)]
     view.source.prefetch(references, view.at)
     objects: list[Revision | None] = []
-    if len(references) == len(listing.elements) and len({each.class_name for each in references}) == 1:
-        objects = [None if each.database else view.find(each.oid) for each in references]
+    local = [each for each in references if not each.database]  # only a row of its own can name another database
+    if len(local) == len(listing.elements) and len({each.class_name for each in local}) == 1:
+        objects = [view.find(each.oid) for each in local]
     columns = _choose_columns(objects, key)
     renderer = view.renderer(location)
     rows = []

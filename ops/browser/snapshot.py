@@ -21,7 +21,13 @@ from raftstorage.ops.browser.btrees import (
     is_collection,
     is_tree,
 )
-from raftstorage.ops.browser.keys import create_token, create_tokens, find_element, find_tree_element
+from raftstorage.ops.browser.keys import (
+    create_token,
+    create_tokens,
+    find_element,
+    find_tree_element,
+    is_after_last_key,
+)
 from raftstorage.ops.browser.render import ValueRenderer, format_label
 from raftstorage.ops.browser.source import NotFound, RecordReader, Revision, Source
 from raftstorage.ops.browser.urls import Location, location_url, object_location
@@ -29,6 +35,7 @@ from raftstorage.ops.browser.values import (
     Element,
     Path,
     find_path,
+    format_for_reading,
     format_path,
     format_value,
     get_attribute,
@@ -47,6 +54,8 @@ _SUMMARY_TYPES = (str, int, float, bool, date, Decimal, Reference)
 _MAX_SUMMARY_ATTRIBUTES, _MAX_ATTRIBUTE_CHARS = 3, 40
 #: For a summary, the size of a BTree with more leaves than this is estimated instead of counted.
 _MAX_SUMMARY_LEAVES = 5
+#: A key that has left a node of a BTree is looked for in this many later leaves.
+MAX_FOLLOWED_LEAVES = 50
 #: Larger records are not parsed for a summary.
 MAX_SUMMARIZED_BYTES = 100_000
 
@@ -71,15 +80,34 @@ class Snapshot(RecordReader):
 
         return Tree(record.class_name, record.state, load, partial(self.source.prefetch, at=self.at), max_loads)
 
-    def find_element(self, found: Revision, tokens: Sequence[str], max_loads: int = MAX_LOADS) -> Element | None:
-        """Return the element inside an object that the tokens lead to. Raises ValueError if a scan is too long."""
+    def find_element(
+        self, found: Revision, tokens: Sequence[str], max_loads: int = MAX_LOADS, *, follows_leaves: bool = False
+    ) -> Element | None:
+        """Return the element inside an object that the tokens lead to. Raises ValueError if a scan is too long.
+
+        `follows_leaves` is for an object that may be an inner node of a BTree. See `parts.py`.
+        """
         if (tree := self.tree(found, max_loads)) is not None:
             element = find_tree_element(tree, tokens[0])
+            if element is None and follows_leaves:
+                element = self._find_in_later_leaves(found, tokens[0], max_loads)
         else:
             element = find_element(extract_contents(found.record).elements() or (), tokens[0])
         for token in tokens[1:]:
             element = element and find_element(get_elements(element.value) or (), token)
         return element
+
+    def _find_in_later_leaves(self, node: Revision, token: str, max_loads: int) -> Element | None:
+        """Find an item in the leaves after a node of a BTree, to which a split moves keys."""
+        tree = self.tree(node)
+        for _ in range(min(max_loads, MAX_FOLLOWED_LEAVES)):
+            if tree is None or not is_after_last_key(tree, token) or (following := tree.find_next_leaf()) is None:
+                break
+            self.loaded_nodes.append(leaf := self.load_node(following))
+            tree = self.tree(leaf)
+            if tree is not None and (element := find_tree_element(tree, token)) is not None:
+                return element
+        return None
 
     # ---- summaries ---------------------------------------------------------------------------------------
 
@@ -112,7 +140,7 @@ class Snapshot(RecordReader):
                 return "unreadable"
         elements = extract_contents(record).elements()
         if elements is None:
-            return format_value(record.state)
+            return format_for_reading(record.state)
         if is_collection(record):
             counts = get_attribute(record.state, "_counts")
             found_counts = [self.find(each.oid) for each in references_in(counts)]
@@ -121,7 +149,7 @@ class Snapshot(RecordReader):
         if record.class_name in DATA_WRAPPER_CLASSES:
             return str(Size(len(elements), True))
         attributes = plain_attributes(found)[:_MAX_SUMMARY_ATTRIBUTES]
-        return ", ".join(f"{name}={format_value(value, _MAX_ATTRIBUTE_CHARS)}" for name, value in attributes)
+        return ", ".join(f"{name}={format_for_reading(value, _MAX_ATTRIBUTE_CHARS)}" for name, value in attributes)
 
     def display_name(self, reference: Reference) -> str:
         """Return the label of a referenced object in a table. Empty if the object has none.

@@ -29,7 +29,7 @@ from raftstorage.ops.connect.storages import require_scheme
 from raftstorage.ops.inspection.log import TransactionFilter, latest_transactions, revisions_of
 from raftstorage.ops.inspection.packs import explain_packed_state
 from raftstorage.ops.inspection.pickle_reader import RecordSummary, Reference, summarize
-from raftstorage.proto.tids import MAX_TID, Z64, next_tid
+from raftstorage.proto.tids import MAX_TID, Z64, format_tid_time, next_tid
 
 #: Limits of the cache of parsed records: their number, and their total pickled size. A parsed record takes about
 #: ten times as much memory as its pickle. The most recent record is always cached.
@@ -103,6 +103,11 @@ class Source:
     def require_state(self, at: bytes) -> None:
         """Raise NotFound if a pack has removed the state as of the tid `at`."""
         if reason := explain_packed_state(self.storage, at):
+            if isinstance(self.storage, BackupStorage):
+                reason += (
+                    " or pruned. If `raftstorage backup list` shows this time, open it with "
+                    f"`raftstorage browse 'backup:LOCATION?at={format_tid_time(at)}'`"
+                )
             raise NotFound(f"Not available: {reason}.")
 
     # ---- objects -----------------------------------------------------------------------------------------
@@ -174,7 +179,8 @@ class Source:
 
     def transactions(self, until: bytes, count: int, user: str = "") -> list[Any]:
         """Return the latest `count` transactions up to `until`, latest first, without their records."""
-        return list(latest_transactions(self.storage, TransactionFilter(user, until=min(until, MAX_TID)), count))
+        criteria = TransactionFilter(user, until=min(until, MAX_TID), ignores_case=True)
+        return list(latest_transactions(self.storage, criteria, count))
 
     def has_transaction(self, tid: bytes) -> bool:
         return tid != Z64 and next(iter(self.storage.iterator(tid, tid)), None) is not None

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import replace
-from itertools import pairwise
 from typing import NamedTuple
 
 from raftstorage.client.zodb import POSException
 from raftstorage.ops.browser.btrees import extract_contents, is_collection
+from raftstorage.ops.browser.parts import may_be_part
 from raftstorage.ops.browser.snapshot import Snapshot
 from raftstorage.ops.browser.source import NotFound, Revision
 from raftstorage.ops.browser.urls import Crumb, Location, truncate_step
@@ -28,10 +28,14 @@ MAX_STEP_LOADS = 12
 
 
 class TrailCheck(NamedTuple):
-    """The result of a check. `broken` is the trail up to the first step that leads elsewhere, as an expression."""
+    """The result of a check. `broken` is the trail up to the first step that leads elsewhere, as an expression.
+
+    `may_have_moved` says that this step starts at what may be only a part of a BTree.
+    """
 
     broken: str = ""
     is_known: bool = True
+    may_have_moved: bool = False
 
     @property
     def is_intact(self) -> bool:
@@ -45,16 +49,20 @@ class _Unknown(Exception):
 def check_trail(view: Snapshot, location: Location) -> TrailCheck:
     """Check each step from one object to another. Whoever shows a value inside an object looks that value up."""
     is_known = True
-    for count, (parent, child) in enumerate(pairwise(location.crumbs), 2):
+    for count, child in enumerate(location.crumbs[1:], 2):
+        start = replace(location, crumbs=location.crumbs[: count - 1])
         try:
-            if not child.element_path and not _has_step(view, parent, child):
-                return TrailCheck(replace(location, crumbs=location.crumbs[:count]).as_expression())
+            if not child.element_path and not _has_step(view, start, child):
+                broken = replace(location, crumbs=location.crumbs[:count]).as_expression()
+                may_have_moved = start.is_opened_by_oid and may_be_part(start, view.find(start.oid))
+                return TrailCheck(broken, may_have_moved=may_have_moved)
         except (_Unknown, ComparisonTooLarge, NotFound, ValueError, POSException.ReadConflictError):
             is_known = False
     return TrailCheck(is_known=is_known)
 
 
-def _has_step(view: Snapshot, parent: Crumb, child: Crumb) -> bool:
+def _has_step(view: Snapshot, start: Location, child: Crumb) -> bool:
+    parent = start.crumbs[-1]
     found = view.find(parent.oid)
     if found is None:
         view.source.require_state(view.at)
@@ -62,14 +70,16 @@ def _has_step(view: Snapshot, parent: Crumb, child: Crumb) -> bool:
     if found.record.problem:
         raise _Unknown
     if parent.element_path:
-        element = view.find_element(found, parent.element_path, MAX_STEP_LOADS)
+        element = view.find_element(
+            found, parent.element_path, MAX_STEP_LOADS, follows_leaves=start.is_opened_by_oid
+        )
         if element is None or isinstance(element.value, Reference):
             return element is not None and is_reference_to(element.value, child.oid)
         return _has_path(get_elements(element.value) or (), child)
     if view.tree(found) is not None:
         if not child.key:
             raise _Unknown
-        element = view.find_element(found, [child.key], MAX_STEP_LOADS)
+        element = view.find_element(found, [child.key], MAX_STEP_LOADS, follows_leaves=start.is_opened_by_oid)
         return element is not None and _has_path([element], child)
     if is_collection(found.record) and not child.step.startswith("."):
         return _has_member(view, found, child)

@@ -28,6 +28,7 @@ ElementPath = tuple[str, ...]
 PAGE_SIZE = 20
 #: The number of collection members or transactions on one page.
 LIST_PAGE_SIZE = 50
+_SHOWN_TIME = re.compile(r"(\d{4}-\d\d-\d\d \d\d:\d\d:\d\d)(?: UTC)?")
 _HEX = re.compile(r"[0-9a-f]{1,16}", re.IGNORECASE)
 
 
@@ -85,6 +86,12 @@ class Location:
     def element_path(self) -> ElementPath:
         return self.crumbs[-1].element_path
 
+    @property
+    def is_opened_by_oid(self) -> bool:
+        """Whether no step from another object has led to this location's object, which is not the root either."""
+        first = self.crumbs[0]
+        return first.oid == self.oid and not first.step
+
     def descend(self, oid: bytes, inside: ElementPath, step: str, key: str = "") -> Location:
         """Return the location one step further. If it is already on the trail, the trail is cut back to it."""
         for number, crumb in enumerate(self.crumbs):
@@ -123,6 +130,12 @@ def requested_location(oid: str, storage: object) -> Location:
     crumbs = map(_parse_crumb, request.args.getlist("way")[:_MAX_CRUMBS])
     way = [crumb for crumb in crumbs if crumb is not None]  # invalid breadcrumbs are ignored
     return Location(way, at) if way and way[-1].oid == target else object_location(target, (), at)
+
+
+def resolve_until(storage: object, text: str) -> bytes:
+    """Return the tid for a typed tid or time. A time as pages show it includes its whole second."""
+    shown = _SHOWN_TIME.fullmatch(text)
+    return resolve_point(storage, f"{shown[1]}.999999999" if shown else text)
 
 
 def requested_offset(parameter: str = "first") -> int:

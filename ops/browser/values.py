@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import hashlib
 import operator
+import re
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
@@ -33,6 +34,11 @@ _KEY_END_CHARS = 15
 _MAX_INT_BITS = 8000
 #: A key's fingerprint covers this many of its nested values.
 _MAX_FINGERPRINTED_VALUES = 1000
+#: The spaces and joiners that ordinary French, Japanese or Persian text has, and that Python would escape.
+_TYPOGRAPHIC = "\xa0\u2009\u202f\u3000\u200c\u200d"
+_UNESCAPED = {repr(each)[1:-1]: each for each in _TYPOGRAPHIC}
+_WITHOUT_SPACES = dict.fromkeys(map(ord, f" {_TYPOGRAPHIC}"))
+_ESCAPE = re.compile(r"\\(?:x..|u....|.)")
 
 
 class Nothing:
@@ -321,11 +327,28 @@ def format_key(key: Any) -> str:
     return f"{format_value(key, DEFAULT_WIDTH - _KEY_END_CHARS)}{end} #{fingerprint(key)[:3].hex()}"
 
 
-def escape_text(text: str) -> str:
-    """Escape backslashes and the characters that a page cannot show, as Python does. Line breaks stay."""
+def escape_text(text: str, *, is_exact: bool = False) -> str:
+    """Escape backslashes and the characters that a page cannot show, as Python does. Line breaks stay.
+
+    So do the spaces and joiners of ordinary text, unless `is_exact` is set.
+    """
     if "\\" not in text and text.replace("\n", "").isprintable():
         return text
-    return "".join(each if each in "\n'" else repr(each)[1:-1] for each in text)
+    kept = "\n'" if is_exact else f"\n'{_TYPOGRAPHIC}"
+    return "".join(each if each in kept else repr(each)[1:-1] for each in text)
+
+
+def format_for_reading(value: Any, width: int = DEFAULT_WIDTH) -> str:
+    """Like `format_value`, but a string keeps the spaces and joiners of ordinary text."""
+    text = format_value(value, width)
+    if not isinstance(value, str):
+        return text
+    return _ESCAPE.sub(lambda found: _UNESCAPED.get(found[0], found[0]), text)
+
+
+def look_alike(one: str, other: str) -> bool:
+    """Return whether two texts differ at most in their kinds of spaces and joiners."""
+    return one.translate(_WITHOUT_SPACES) == other.translate(_WITHOUT_SPACES)
 
 
 def format_time(value: datetime | time) -> str:

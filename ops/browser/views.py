@@ -11,11 +11,11 @@ from functools import partial
 from typing import Any
 
 from flask import abort, redirect, render_template, request, send_file, url_for
-from raftstorage.client.cluster.calls.times import resolve_point
 from raftstorage.client.objects.change_feed import ReachabilityGraph
 from raftstorage.ops.browser.btrees import Size, extract_contents, is_collection
 from raftstorage.ops.browser.history import find_adjacent_changes, read_state
 from raftstorage.ops.browser.listing import Listing, build_table, paginate_elements, paginate_tree
+from raftstorage.ops.browser.parts import may_be_part
 from raftstorage.ops.browser.render import format_label, format_timestamp, name_type
 from raftstorage.ops.browser.search import CollectionSearcher, SearchRequest
 from raftstorage.ops.browser.snapshot import Snapshot, locate_value
@@ -29,6 +29,7 @@ from raftstorage.ops.browser.urls import (
     pagination_urls,
     requested_location,
     requested_offset,
+    resolve_until,
 )
 from raftstorage.ops.browser.values import (
     NOTHING,
@@ -69,6 +70,7 @@ def header_context(snapshot: Snapshot, location: Location, found: Revision | Non
     return {
         "crumbs": [(way.crumbs[-1].step or way.crumbs[-1].name, location_url(way)) for way in ancestors],
         "trail": check_trail(Snapshot(snapshot.source, location.at or snapshot.at), location),
+        "may_be_part": may_be_part(location, found),
         "class_name": name,
         "short_name": class_name(name) or "object",
         "oid": f"0x{int.from_bytes(location.oid):x}",
@@ -77,6 +79,15 @@ def header_context(snapshot: Snapshot, location: Location, found: Revision | Non
         "now": location_url(location.at_tid(None), view),
         "tabs": [(title, location_url(location, each), each == view) for each, title in _TABS],
     }
+
+
+def check_reachable(reference_index: ReferenceIndex, location: Location, trail: TrailCheck) -> bool | None:
+    """Return whether the root leads to the object now, or None if unknown. A past state needs no warning."""
+    if location.oid == Z64 or location.at:
+        return True
+    if (graph := reference_index.graph_if_cheap()) is not None:
+        return bool(graph.path_from_root(location.oid))
+    return True if trail.is_intact and location.crumbs[0].oid == Z64 else None
 
 
 def change_context(view: Snapshot, location: Location) -> dict[str, Any]:
@@ -180,7 +191,7 @@ class ObjectPages:
         header = header_context(view, location, found, "object")
         if found is None or value is NOTHING:
             return render_template("gone.html", **header, what="item" if found else "object"), 404
-        header["is_reachable"] = self._is_reachable(location, header["trail"])
+        header["is_reachable"] = check_reachable(self._reference_index, location, header["trail"])
         if is_collection(found.record) and not location.element_path:
             return self._collections.members(view, found, location, header)
         return self._render_contents(view, found, location, value, header)
@@ -216,14 +227,6 @@ class ObjectPages:
             query=request.args,
         )
 
-    def _is_reachable(self, location: Location, trail: TrailCheck) -> bool | None:
-        """Return whether the root leads to the object now, or None if unknown. A past state needs no warning."""
-        if location.oid == Z64 or location.at:
-            return True
-        if (graph := self._reference_index.graph_if_cheap()) is not None:
-            return bool(graph.path_from_root(location.oid))
-        return True if trail.is_intact and location.crumbs[0].oid == Z64 else None
-
     def blob(self, oid: str, tid: str) -> Any:
         """Serve a blob as a download. An image can also be served inline, with the `view` parameter."""
         path = self._source.blob(parse_oid(oid), parse_tid(tid))
@@ -251,7 +254,7 @@ class ObjectPages:
         try:
             oid = parse_oid(words)
         except ValueError:
-            return redirect(url_for("transactions", until=resolve_point(self._source.storage, words).hex()))
+            return redirect(url_for("transactions", until=resolve_until(self._source.storage, words).hex()))
         return redirect(url_for("object", oid=f"{int.from_bytes(oid):x}"))
 
 
