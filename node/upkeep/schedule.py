@@ -107,6 +107,7 @@ class Observation:
         stopping: The jobs that were stopped on this node, and whose processes have not exited yet.
         is_single_writer, stores: See `UpkeepOptions`.
         learners: The `members` that have no vote.
+        is_backup_untested: The backup that is now at the job's location has had no test restore.
     """
 
     now: float
@@ -121,6 +122,7 @@ class Observation:
     is_single_writer: bool = False
     learners: Collection[int] = ()
     stores: Settings = field(default_factory=dict)
+    is_backup_untested: bool = False
 
     def list_concerned(self, option: str) -> list[int]:
         """Return the members whose value of `option` matters."""
@@ -269,6 +271,8 @@ class Schedule:
         for name, kind in JOBS.items():
             if self._is_set_anywhere(kind.option, seen):
                 job, location = previous.get(name), self._settings.get(kind.location_option, "")
+                if name == BACKUP_TRY and job is not None and job.last_success and seen.is_backup_untested:
+                    job = UpkeepJob(name=name, location=job.location, since=seen.now)  # it tested another backup
                 if job is None or not (location in ("", job.location) or location.endswith(UNRESOLVED)):
                     job = UpkeepJob(name=name, location=location, since=seen.now)
                 self._jobs[name] = job

@@ -42,8 +42,9 @@ from raftstorage.ops.backups.restore import (
     require_last,
 )
 from raftstorage.ops.backups.restore_targets import track_source
+from raftstorage.ops.backups.trial_reports import record_image
 from raftstorage.ops.output.errors import CommandError, require_node
-from raftstorage.ops.supervision import report_error, report_notice, report_transfer
+from raftstorage.ops.supervision import is_supervised, report_error, report_notice, report_transfer
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.databases import DEFAULT_DATABASE
 from raftstorage.proto.settings.images import IMAGE_DIRECTORY, ImageStep
@@ -138,6 +139,11 @@ class ImageBuilder:
             return _add_outcome(tested, problem)._replace(exit_code=1)
         fields = tested.fields | {"image": {"saved": True, "bytes": image.size}}
         return Outcome(fields, f"{tested.text}\nsaved an image of {format_size(image.size)}")
+
+    def report(self, saved: Outcome, addresses: str, wait_timeout: float) -> None:
+        """Tell the cluster the outcome of `save`. A node learns its own job's problem from the job's reports."""
+        problem = "" if is_supervised() else saved.fields["image"].get("reason", "")
+        record_image(self._store, addresses, wait_timeout, problem)
 
     def _replace_image(self) -> Image:
         store, directory = self._store, self._path / IMAGE_DIRECTORY

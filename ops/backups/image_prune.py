@@ -1,15 +1,18 @@
-"""The last step of a prune, which keeps a base image from outliving the data that it holds."""
+"""The last steps of a prune and of a run, which keep a base image from outliving the data that it holds."""
 
 from __future__ import annotations
 
 import logging
 import time
 
-from raftstorage.client.backup.manifest import IMAGES
+from raftstorage.client.backup.archive import Archive
+from raftstorage.client.backup.locations import open_subdirectory
+from raftstorage.client.backup.manifest import DATABASES, IMAGES
 from raftstorage.client.backup.set_index import SetIndex
 from raftstorage.client.backup.stores import DAMAGE_ERRORS, BackupError, Store
 from raftstorage.ops.backups.images import (
     Image,
+    ImagedDatabase,
     ImageUnusable,
     delete_description,
     delete_files,
@@ -39,6 +42,37 @@ def prune_image(store: Store, keep: Retention) -> None:
         problem = f"cannot prune {store.name}/{IMAGES}, which may have pruned data: {error}. Delete that folder"
         log.warning("%s", problem)
         report_error(problem)
+
+
+def delete_orphaned_image(backups: SetIndex) -> list[str]:
+    """Delete the set's image if it has a database whose directory was deleted. Returns warnings.
+
+    The description goes last, so that the next run finishes an interrupted deletion.
+    """
+    store = backups.store
+    try:
+        image = read_image(store)
+        if image is None or not any(_is_deleted(backups, each) for each in image.databases[1:]):
+            return []
+        backups.archive("").require_present()  # an unmounted disk proves nothing
+        stored = {each.stored for each in image.files}
+        delete_files(store, [file for file in list_unused_files(store, None) if file.name in stored])
+        if read_image(store) == image:  # otherwise a test restore has just replaced it
+            delete_description(store)
+    except DAMAGE_ERRORS:  # `backup verify` reports a corrupt description, and a prune deletes it
+        return []
+    except BackupError as error:
+        return [f"the image in {store.name}/{IMAGES} may have a database whose directory was deleted: {error}"]
+    return [f"deleted the image in {store.name}, because it had a database whose directory was deleted"]
+
+
+def _is_deleted(backups: SetIndex, database: ImagedDatabase) -> bool:
+    """Return whether a named database's directory is gone, or has a backup that was started since."""
+    store = open_subdirectory(backups.store, f"{DATABASES}/{database.id}")
+    if not store.names():
+        return True
+    manifest = Archive(store, skip_corrupt=True).manifest
+    return bool(manifest.number) and manifest.backup != database.backup
 
 
 def _delete_obsolete(store: Store, keep: Retention) -> None:

@@ -16,10 +16,10 @@ from raftstorage.client.backup.stores import BackupError
 from raftstorage.ops.admin.databases import Outcome
 from raftstorage.ops.backups import verify
 from raftstorage.ops.backups.images import find_image_damage
-from raftstorage.ops.backups.job import record_test_restore
 from raftstorage.ops.backups.prune import Preview
 from raftstorage.ops.backups.reads import track_reads
 from raftstorage.ops.backups.restore import RestoreResult, run_test_restore
+from raftstorage.ops.backups.trial_reports import record_test_restore
 from raftstorage.ops.backups.writer import Progress
 from raftstorage.ops.output.errors import CommandError
 from raftstorage.ops.output.progress import track_count
@@ -144,8 +144,11 @@ def try_restore(
     """
     store = open_store(location)
     begun = time.monotonic()
+    backup = ""
     try:
-        archive = open_archive(location, 1)
+        archive = Archive(store)
+        backup = archive.manifest.backup if archive.manifest.number else ""
+        require_restorable(archive, location, 1)
         if (found := done.get(store.name)) is None:
             with track_restore(archive, archive.manifest.last) as on_progress:
                 found = run_test_restore(archive, on_progress)
@@ -157,7 +160,7 @@ def try_restore(
         if from_:
             seconds, problem = time.monotonic() - begun, str(error) or type(error).__name__
             try:
-                record_test_restore(store, from_, wait_timeout, seconds, problem)
+                record_test_restore(store, backup, from_, wait_timeout, seconds, problem)
             except Exception as report_error:
                 echo(f"could not report the result to the database: {report_error}", err=True)
         raise
@@ -168,7 +171,7 @@ def try_restore(
         f"{format_size(found.bytes)}\n{restored.text}",
     )
     if from_:
-        record_test_restore(store, from_, wait_timeout, found.seconds)
+        record_test_restore(store, backup, from_, wait_timeout, found.seconds)
 
 
 def describe_preview(preview: Preview) -> Outcome:

@@ -25,6 +25,7 @@ def redact(subscription: pb.Subscription, caller: Caller) -> pb.Subscription:
     shown.name = f"{SITE_SUBSCRIBER_PREFIX}of the operator" if is_site else "backup of the operator"
     if shown.trial.problem:
         shown.trial.problem = "the operator can see the reason"
+    shown.trial.ClearField("image_problem")  # an image has all databases, so it is the operator's concern
     return shown
 
 

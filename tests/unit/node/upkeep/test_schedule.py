@@ -137,6 +137,15 @@ def test_scheduled_packs_and_prunes_keep_what_retention_promises(tmp_path, monke
     assert len(list(archive.spans())) == len(older) + 1
 
 
+def test_a_new_backup_at_the_same_location_is_tested_at_the_next_time_of_day():
+    cluster = MockCluster()
+    cluster.run_day()
+    assert "backup-try" not in cluster.run_day()
+    cluster.step(is_backup_untested=True)
+    assert [job.last_success for job in cluster.schedule.state.jobs if job.name == "backup-try"] == [0]
+    assert "backup-try" in cluster.run_day()
+
+
 def test_nothing_heavy_runs_before_the_time_of_day():
     cluster = MockCluster(SETTINGS | {"upkeep-time": "22:00"})
     cluster.run_day()
