@@ -54,6 +54,12 @@ def _summarize(database: pb.DatabaseStatus, clients: int, now: float) -> Databas
     )
 
 
+def hide_empty_default(databases: Sequence[DatabaseSummary]) -> list[DatabaseSummary]:
+    """Return the rows of a table for people, which omits the default database while it is empty beside others."""
+    is_alone = len(databases) == 1
+    return [each for each in databases if is_alone or not each.is_default or any(each.status.last_tid)]
+
+
 def has_names(databases: Sequence[DatabaseSummary]) -> bool:
     """Return whether a list of the databases is informative: whether any database has been given a name."""
     return any(each.status.name != DEFAULT_DATABASE for each in databases)

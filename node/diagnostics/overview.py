@@ -8,10 +8,13 @@ from dataclasses import dataclass
 from operator import itemgetter
 from typing import NamedTuple
 
-from raftstorage.node.diagnostics.databases import DatabaseSummary, summarize_databases
+from raftstorage.node.diagnostics.copies import CopySummary, summarize_copies
+from raftstorage.node.diagnostics.databases import DatabaseSummary, hide_empty_default, summarize_databases
 from raftstorage.node.diagnostics.finding import Finding
 from raftstorage.node.diagnostics.findings import Health, assess_health, diagnose
+from raftstorage.node.diagnostics.lag import measure_lag
 from raftstorage.node.diagnostics.notices import list_notices
+from raftstorage.node.diagnostics.refusals import list_databases
 from raftstorage.node.diagnostics.status import (
     SHORT_ID_LENGTH,
     NodeStatus,
@@ -19,6 +22,7 @@ from raftstorage.node.diagnostics.status import (
     find_common_timeline,
     find_current_reply,
     find_leader_reply,
+    has_quorum,
     list_replies,
 )
 from raftstorage.proto import admin_pb2 as pb
@@ -74,6 +78,7 @@ DATABASE_COLUMNS = (
 JOB_COLUMNS = tuple(
     Column(name, is_number=False) for name in ("job", "state", "last success", "next run", "last error")
 )
+BACKUP_COLUMNS = tuple(Column(name, is_number=False) for name in ("backup", "age", "test restore", "base image"))
 
 
 @dataclass(frozen=True, slots=True)
@@ -136,10 +141,14 @@ class Overview:
     notices: Sequence[str] = ()
     #: The timeline id, as `raftstorage status` shows it. Empty unless the nodes agree on it.
     timeline: str = ""
+    #: The cells of each backup.
+    backups: Sequence[list[str]] = ()
+    backup_columns: tuple[Column, ...] = BACKUP_COLUMNS
 
 
 def build_overview(statuses: Sequence[NodeStatus], now: float) -> Overview:
     """Build the overview from responses to StatusRequest(activity=True). `now` is the local Unix time."""
+    statuses = _drop_repeated(statuses)
     leader, replies = find_leader_reply(statuses), list_replies(statuses)
     commits = _merge_commits(sorted(replies, key=lambda reply: reply is not leader))
     ids = {peer.address: peer.node_id for reply in replies for peer in reply.peers}
@@ -149,7 +158,7 @@ def build_overview(statuses: Sequence[NodeStatus], now: float) -> Overview:
 
     return Overview(
         health=assess_health(statuses),
-        title=f"node {leader.node_id} leads, term {leader.term}" if leader is not None else "no leader",
+        title=_describe_leadership(statuses),
         time=_format_clock(now),
         findings=diagnose(statuses),
         figures=list(_build_statistics(replies, leader, commits)),
@@ -157,11 +166,46 @@ def build_overview(statuses: Sequence[NodeStatus], now: float) -> Overview:
         events=_merge_events(statuses, now),
         commits=commits,
         cluster=(leader or replies[0]).cluster_id[:SHORT_ID_LENGTH] if replies else "",
-        databases=[format_database(each) for each in summarize_databases(statuses)],
+        databases=[format_database(each) for each in hide_empty_default(summarize_databases(statuses))],
+        backups=_format_backups(find_current_reply(statuses)),
         jobs=format_jobs(statuses),
         notices=list_notices(statuses),
         timeline=find_common_timeline(statuses),
     )
+
+
+def _drop_repeated(statuses: Sequence[NodeStatus]) -> list[NodeStatus]:
+    """Keep one response of each node. A replacement also responds for the member whose address it has taken."""
+    unique = {(each.address, each.reply.node_id): each for each in reversed(statuses) if each.reply is not None}
+    return [each for each in statuses if each.reply is None or unique[each.address, each.reply.node_id] is each]
+
+
+def _describe_leadership(statuses: Sequence[NodeStatus]) -> str:
+    """Name the leader, even if only its followers have responded so far."""
+    if (leader := find_leader_reply(statuses)) is not None:
+        return f"node {leader.node_id} leads, term {leader.term}"
+    if not has_quorum(statuses):
+        return "no leader"
+    follower = max(list_replies(statuses), key=lambda reply: reply.term)
+    return f"node {follower.leader_id} leads, term {follower.term}"
+
+
+def _format_backups(source: pb.StatusReply) -> list[list[str]]:
+    """Return the cells of each backup, in the order of BACKUP_COLUMNS."""
+    summaries = summarize_copies(list_databases(source))
+    return [_format_backup(each, cluster_time(source)) for each in summaries if not each.is_site]
+
+
+def _format_backup(backup: CopySummary, now: float) -> list[str]:
+    copy = backup.merge()
+    age = format_duration(now - copy.complete) if backup.has_state else "initial copy started"
+    outcome = "failed" if copy.problem else f"took {format_duration(copy.seconds)}"
+    return [
+        copy.name or HIDDEN_ADDRESS,
+        "missing" if copy.missing else age,
+        f"{format_duration(now - copy.tried)} ago, {outcome}" if copy.tried else "never",
+        f"{format_duration(now - copy.image_time)} ago" if copy.image_time else NO_VALUE,
+    ]
 
 
 def _merge_commits(replies: Sequence[pb.StatusReply]) -> list[int | None]:
@@ -185,10 +229,17 @@ def format_jobs(statuses: Sequence[NodeStatus]) -> list[list[str]]:
             job.state,
             f"{format_duration(now - job.last_success)} ago" if job.last_success else "never",
             f"in {format_duration(job.next_run - now)}" if job.next_run > now else NO_VALUE,
-            f"{format_duration(now - job.last_failure)} ago: {job.last_error}" if job.last_error else NO_VALUE,
+            _format_last_error(job, now),
         ]
         for job in source.upkeep.state.jobs
     ]
+
+
+def _format_last_error(job: pb.UpkeepJob, now: float) -> str:
+    if not job.last_error:
+        return NO_VALUE
+    resolved = " (resolved)" if job.last_success > job.last_failure else ""
+    return f"{format_duration(now - job.last_failure)} ago: {job.last_error}{resolved}"
 
 
 def format_database(database: DatabaseSummary) -> list[str]:
@@ -231,15 +282,16 @@ def _build_row(node_id: int, status: NodeStatus, leader: pb.StatusReply | None) 
     if reply is None:
         role, state = ("waiting", "") if status.is_pending else ("no answer", "away")
         return Row([name, address, role, *[NO_VALUE] * (len(COLUMNS) - 3)], state)
-    behind = [peer for peer in leader.peers if peer.node_id == reply.node_id] if leader is not None else []
+    peers = () if leader is None else leader.peers
+    lag = next((measure_lag(peer, reply) for peer in peers if peer.node_id == reply.node_id), None)
     took = _latencies(reply)
     return Row(
         [
             name,
             address,
             "former leader" if reply.role == "leader" and reply is not leader else reply.role,
-            f"{behind[0].lag_seconds:.1f}" if behind else NO_VALUE,
-            f"{behind[0].lag_entries:,}" if behind else NO_VALUE,
+            NO_VALUE if lag is None else f"{lag.seconds:.1f}",
+            NO_VALUE if lag is None else f"{lag.entries:,}",
             _format_rate(reply.activity.loads),
             *(_format_ms(took[name].highest) if name in took else NO_VALUE for name in (LOAD, SYNC)),
             str(reply.sessions),

@@ -87,7 +87,8 @@ class ActivityRecorder:
         self._connected_peers: set[int] = set()
         self._lost_peers: set[int] = set()
         self._had_space = True
-        self._failing_jobs: set[str] = set()
+        self._is_replaying = True
+        self._was_behind = False
         self._snapshots = self._snapshot_counts()
         self._leaderless_since: float | None = None  # wall clock time; None once reported
         driver.on_role.append(self._on_role_changed)
@@ -95,12 +96,18 @@ class ActivityRecorder:
         self._record_event("start", f"node {driver.node_id} started")
 
     def _reset_baseline(self) -> None:
-        """Take the current membership and pack state as the baseline, so that they are not reported as events.
-
-        Called at startup and after a snapshot is installed.
-        """
+        """Take the state that comes from the log as the baseline, so that old entries cause no events."""
         self._members = {member.node_id: member for member in self._driver.membership.members}
         self._pack = self._pack_state()
+        self._failing_jobs = {job.name for job in self._read_jobs() if job.failures}
+
+    def end_replay(self) -> None:
+        """Report what the log changes from now on. Call this when the node has caught up after its start."""
+        self._reset_baseline()
+        self._is_replaying = self._was_behind = False
+
+    def _read_jobs(self) -> Sequence[pb.UpkeepJob]:
+        return pb.UpkeepState.FromString(self._driver.databases.catalog.upkeep).jobs
 
     async def run(self) -> None:
         """Sample once per second until cancelled. An error only ends the sampling, as no data depends on it."""
@@ -142,6 +149,7 @@ class ActivityRecorder:
         self._loads.sample(elapsed)
         for latency in self._latencies:
             latency.sample()
+        self._skip_old_entries()
         self._check_members()
         self._check_connections()
         self._check_pack()
@@ -168,8 +176,17 @@ class ActivityRecorder:
         self._known_seconds.extend([is_current and self._was_current] * min(elapsed, HISTORY_SECONDS))
         self._was_current = is_current
 
+    def _skip_old_entries(self) -> None:
+        """Leave events to the other nodes if this node was behind at the start or at the end of this second."""
+        driver = self._driver
+        is_following = driver.has_leader_contact and driver.uncommitted_seconds < MAX_APPLY_SECONDS
+        is_behind = self._is_replaying or not (is_following or driver.role is Role.LEADER)
+        if is_behind or self._was_behind:
+            self._reset_baseline()
+        self._was_behind = is_behind
+
     def _check_jobs(self) -> None:
-        jobs = pb.UpkeepState.FromString(self._driver.databases.catalog.upkeep).jobs
+        jobs = self._read_jobs()
         for job in jobs:
             if job.failures and job.name not in self._failing_jobs:
                 self._record_event("job", f"the {job.name} job failed")

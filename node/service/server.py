@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+from collections.abc import Callable
 from concurrent.futures import Future
 from functools import partial
 from typing import Any
@@ -42,7 +43,9 @@ class GrpcServer:
         self.http_checks = {path: partial(self._is_serving, service) for path, service in HTTP_PATHS.items()}
         self._changed = asyncio.Event()
         self._stopping = False
-        self._caught_up = False
+        #: Whether the node has applied everything that was committed when it first heard from a leader.
+        self.has_caught_up = False
+        self._is_ready = False
         self._health_task: asyncio.Task[None] | None = None
         server = security.create_server(connection_limit())
         self._servers = [server]
@@ -78,7 +81,7 @@ class GrpcServer:
             await server.start()
         self._health_task = asyncio.create_task(self._update_health_forever(), name="raftstorage-health")
 
-    async def become_ready(self, voting: asyncio.Event) -> None:
+    async def become_ready(self, voting: asyncio.Event, on_caught_up: Callable[[], None]) -> None:
         """Report the Storage service as SERVING once this node has caught up and `voting` is set.
 
         The node has caught up when it has applied everything that was committed when it first heard from a leader.
@@ -89,8 +92,10 @@ class GrpcServer:
         stopped could hold the last copy of those entries.
         """
         await self._driver.read_barrier(math.inf)  # a single barrier: a retry would move the target forward
+        self.has_caught_up = True
+        on_caught_up()
         await voting.wait()
-        self._caught_up = True
+        self._is_ready = True
         self._changed.set()
 
     async def announce_stop(self) -> None:
@@ -130,6 +135,6 @@ class GrpcServer:
         return {
             "": is_alive,
             # A removed node receives no more updates.
-            STORAGE: is_alive and self._caught_up and not self._driver.was_removed,
+            STORAGE: is_alive and self._is_ready and not self._driver.was_removed,
             LEADER: is_alive and self._driver.is_ready_leader,
         }

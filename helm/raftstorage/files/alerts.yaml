@@ -242,8 +242,18 @@ groups:
 
       - alert: RaftStorageMemberLags
         # Exclude unreachable members, which have their own alert, and members that are fetching a snapshot.
+        # The leader knows what a member has stored, and only the member knows what it has applied.
         expr: |
-          max by (namespace, job, peer) (raftstorage_node_follower_lag_seconds) > 60
+          max by (namespace, job, peer) (
+            raftstorage_node_follower_lag_seconds
+              or label_replace(
+                (
+                  raftstorage_node_uncommitted_age_seconds
+                    and raftstorage_node_commit_index > raftstorage_node_applied_index
+                    unless on (namespace, job, instance) raftstorage_node_role{role="leader"} == 1
+                ) * on (namespace, job, instance) group_left (node_id) raftstorage_node_info,
+                "peer", "$1", "node_id", "(.+)")
+          ) > 60
             and max by (namespace, job, peer) (raftstorage_node_peer_connected) == 1
             unless on (namespace, job, peer) label_replace(
               (raftstorage_node_snapshot_fetch_total_bytes > 0)

@@ -100,8 +100,11 @@ def test_page_updates_automatically_when_nodes_fail(
         assert (
             run_command("database", "create", "shop", "--cluster", cluster.addresses, timeout=60).returncode == 0
         )
-        wait_for(lambda: len(browser.run(ROWS.format("#databases"))) == 2, "the new database", SECONDS)
-        assert [cells[0] for cells in browser.run(ROWS.format("#databases"))] == ["1 (default)", "shop"]
+        wait_for(
+            lambda: [cells[0] for cells in browser.run(ROWS.format("#databases"))] == ["shop"],
+            "the new database instead of the empty default one",
+            SECONDS,
+        )
         assert browser.run("document.documentElement.scrollWidth") == 360, (
             "the page is wider than a phone's screen"
         )

@@ -12,7 +12,7 @@ from raftstorage.node.monitoring.activity import HISTORY_SECONDS, MAX_EVENTS, Ac
 from raftstorage.node.monitoring.metrics import NodeMetrics, estimate_quantile
 from raftstorage.node.raft.membership import Member, MemberRole, Membership
 from raftstorage.node.raft.types import Role, RoleChange
-from raftstorage.proto.admin_pb2 import UpkeepState
+from raftstorage.proto.admin_pb2 import UpkeepJob, UpkeepState
 from raftstorage.proto.storage_pb2 import PackState
 
 VOTERS = tuple(Member(node, address=f"n{node}:1") for node in (1, 2, 3))
@@ -21,7 +21,7 @@ VOTERS = tuple(Member(node, address=f"n{node}:1") for node in (1, 2, 3))
 class Harness:
     """An activity recorder with a fake node and a manual clock."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, is_replaying: bool = False) -> None:
         self.now = 1000.0
         self.connected = {2, 3}
         self.space_level = SpaceLevel.AMPLE
@@ -48,6 +48,8 @@ class Harness:
             clock=lambda: self.now,
             wall_clock=lambda: self.now,
         )
+        if not is_replaying:
+            self.recorder.end_replay()
         self.events_seen = 0
         assert self.new_events() == ["start: node 1 started"]
         self.advance()
@@ -67,6 +69,31 @@ class Harness:
     def role(self, role: Role, term: int, leader: int) -> None:
         for listener in self.driver.on_role:
             listener(RoleChange(role, term, leader))
+
+
+@pytest.mark.parametrize("cause", ["start", "partition", "slow apply"])
+def test_old_entries_are_not_reported_as_new_events(cause: str) -> None:
+    world = Harness(is_replaying=cause == "start")
+    world.driver.has_leader_contact = cause != "partition"
+    world.driver.uncommitted_seconds = 5.0 * (cause == "slow apply")
+
+    def apply(failures: int) -> None:
+        job = UpkeepJob(name="backup", failures=failures, last_success=1.0)
+        world.driver.databases.catalog.upkeep = UpkeepState(jobs=[job]).SerializeToString()
+
+    for failures in (1, 0, 1):
+        apply(failures)
+        world.pack = PackState(pack_id=bytes([failures]), phase="done")
+        world.advance()
+    world.driver.has_leader_contact, world.driver.uncommitted_seconds = True, 0.0
+    apply(0)
+    if cause == "start":
+        world.recorder.end_replay()
+    world.advance()
+    assert world.new_events() == []
+    apply(1)
+    world.advance()
+    assert world.new_events() == ["job: the backup job failed"]
 
 
 def test_an_election_is_reported_once_and_a_missing_leader_after_a_delay() -> None:
