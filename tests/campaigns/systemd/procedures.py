@@ -90,7 +90,7 @@ def rehearse_move(site: Site) -> None:
     site.put("rehearsed", b"This upload must not reach the real site.")
     site.stop()
     site.run(delete_cache)
-    site.machines.run_as_admin(f"echo rehearsal | {drop}")
+    site.machines.run_as_admin(f"echo shop-rehearsal | {drop}")
 
 
 def move_in(site: Site) -> None:

@@ -54,7 +54,8 @@ def machines(tmp_path: Path) -> Iterator[LocalMachines]:
 def rehearse_with_mounted_databases(machines: LocalMachines) -> None:
     recipe = read_page(MOVING, "Sites with mounted databases")
     (issue,) = re.findall(r"`(raftstorage certs issue .*)`", recipe)
-    names = {"rehearsal", *re.findall(r"`(rehearsal[\w-]*)`", recipe)}
+    names = set(re.findall(r"`(\w+-rehearsal)`", recipe))
+    assert len(names) == 2
     ZODB.DB(str(machines.directory / "old.fs")).close()
     machines.run_as_admin(f"{issue}; raftstorage database create {' '.join(names)} --cluster $nodes")
     for name in names:
