@@ -122,6 +122,18 @@ def edit_site():
         transaction.commit()
 
 
+def break_link_and_relation():
+    """Give every seed a row in both reports."""
+    page = choose("Document")
+    target = api.content.create(site, "Document", "deleted")
+    page.text = RichTextValue(f'<a href="resolveuid/{target.UID()}">x</a>', "text/html", "text/x-html-safe")
+    page.relatedItems = [RelationValue(getUtility(IIntIds).getId(target))]
+    modified(page)
+    transaction.commit()
+    api.content.delete(target, check_linkintegrity=False)
+    transaction.commit()
+
+
 def find_last_editor(item):
     history = site.portal_repository.getHistoryMetadata(item)
     if not history:
@@ -161,6 +173,7 @@ def describe_item(item):
 
 
 edit_site()
+break_link_and_relation()
 indexes = site.portal_catalog._catalog.indexes
 tools = {
     "/Plone/portal_catalog/Indexes/UID": indexes["UID"]._index,
