@@ -303,7 +303,7 @@ class ShellOnBackup(Shell, row="shell --read-only"):
 
 
 class Erase(Operation, row="erase"):
-    """It fails where an earlier pack waits for the backup."""
+    """It fails where an earlier pack waits for the backup, or a member is down."""
 
     names, uses_stores = NAMES, False
 
