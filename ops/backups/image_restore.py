@@ -81,18 +81,21 @@ def open_yielding_image(
     """
     estimate_once = cache(estimate_segments)
     is_killed = threading.Event()
-    has_warned = False
+    is_waiting = False
 
     def do_only_segments_fit() -> bool:
-        nonlocal has_warned
-        if (reserve := node.unmet_reserve) is None:
+        """Decide once in each shortage. Space that the operator frees later is meant for the work so far."""
+        nonlocal is_waiting
+        reserve = node.unmet_reserve
+        was_waiting = is_waiting
+        is_waiting = reserve is not None
+        if reserve is None or was_waiting:
             return False
         with suppress(BackupError, OSError):  # without proof, the work is kept
-            if estimate_once() <= shutil.disk_usage(path).free + _measure_directory(path) - reserve:
+            room = shutil.disk_usage(path).free + _measure_directory(path) - reserve
+            if estimate_once() <= room:
                 return True
-        if not has_warned:
-            has_warned = True
-            warn_of_wait("a restore from the segments may not fit either")
+        warn_of_wait("a restore from the segments may not fit either")
         return False
 
     try:
