@@ -127,7 +127,7 @@ def test_continuous_backup_survives_outages(
         with db.transaction() as connection:
             connection.root["more"] = 1
         s3.choose_fault = lambda request: Fault(403, "ExpiredToken")
-        with pytest.raises(BackupError, match=rf"{bucket}/.*: ExpiredToken: "):
+        with pytest.raises(BackupError, match=rf"{bucket}.*: ExpiredToken: "):
             next(followed)
 
 
