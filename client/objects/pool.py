@@ -43,7 +43,8 @@ class ConnectionPool:
 
     def release(self, connection: Connection) -> None:
         with self._lock:
-            if not (connection.is_historical or connection.keeps_objects):
+            is_linked_to_closed = len(connection.connections) > 1 and _has_closed_database(connection)
+            if not (connection.is_historical or connection.keeps_objects or is_linked_to_closed):
                 insort(self._idle, connection, key=lambda each: each.cache.cache_non_ghost_count)
                 if len(self._idle) <= self._size:
                     return
@@ -74,6 +75,11 @@ class ConnectionPool:
                 cleanup.callback(_close_unless_committing, each)
             for each in idle:
                 cleanup.callback(each.release)
+
+
+def _has_closed_database(connection: Connection) -> bool:
+    """Return whether a linked database was closed while another thread had changes in the connection."""
+    return any(each.db()._closed for each in connection.connections.values())
 
 
 def _close_unless_committing(connection: Connection) -> None:

@@ -5,18 +5,21 @@ from __future__ import annotations
 import itertools
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, nullcontext
+from functools import partial
 from unittest import mock
 
 import pytest
 import transaction
 import ZODB
 from persistent.mapping import PersistentMapping
-from raftstorage.client import ClientStorage, CommitOutcomeUnknown
+from raftstorage.client import ClientStorage, CommitOutcomeUnknown, MemoryStorage
 from raftstorage.client import open as open_database
 from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.client.storage.commit import committer
-from transaction.interfaces import TransientError
+from transaction.interfaces import NoTransaction, TransientError
+from ZODB.Connection import TransactionMetaData
+from ZODB.FileStorage import FileStorage
 from ZODB.POSException import ConnectionStateError, POSError
 
 pytestmark = [pytest.mark.integration, pytest.mark.nodes(count=1)]
@@ -81,6 +84,101 @@ def test_the_closing_thread_has_its_transaction_aborted(location, api, is_defaul
     assert resource.abort.called
     manager.commit()
     assert read(location) == {}
+
+
+@APIS
+@pytest.mark.parametrize("is_explicit", [False, True])
+def test_a_transaction_that_the_closing_thread_has_handed_over_fails(location, in_worker, api, is_explicit):
+    db, manager = api(ClientStorage(location)), transaction.TransactionManager(is_explicit)
+    other = ZODB.DB(ClientStorage(location))
+    connections = [connect(db, manager)]
+    if not is_explicit:  # ZODB aborts once for each connection, which an explicit manager refuses
+        connections += [connect(db, manager), other.open(manager)]
+    manager.begin()
+    in_worker(lambda: connections[0].root().update(order="paid"))
+    db.close()
+    other.close()
+    with pytest.raises(NoTransaction if is_explicit else ConnectionStateError):
+        in_worker(manager.commit)
+    in_worker(manager.begin)
+    in_worker(manager.commit)
+    assert read(location) == {}
+
+
+@pytest.mark.parametrize("closed", [["file", "ours"], ["ours", "file"], ["file"]], ids=" then ".join)
+@pytest.mark.parametrize("opened", ["file mounts ours", "ours mounts file", "separately"])
+def test_closing_another_storage_keeps_the_changes_to_ours(location, in_worker, tmp_path, opened, closed):
+    linked = None if opened == "separately" else {}
+    storages = {"file": FileStorage(str(tmp_path / "Data.fs")), "ours": ClientStorage(location)}
+    databases = {name: ZODB.DB(each, databases=linked, database_name=name) for name, each in storages.items()}
+    if opened == "separately":
+        connections = {name: in_worker(db.open) for name, db in databases.items()}
+    else:
+        primary = in_worker(databases[opened.split()[0]].open)
+        connections = {name: in_worker(partial(primary.get_connection, name)) for name in databases}
+    in_worker(lambda: connections["ours"].root().update(order="paid"))
+    for name in closed:
+        databases[name].close()
+    with pytest.raises(ConnectionStateError) if "ours" in closed else nullcontext():
+        in_worker(transaction.commit)
+    in_worker(transaction.abort)
+    for each in connections.values() if opened == "separately" else [primary]:
+        in_worker(each.close)
+    databases["ours"].close()
+    assert read(location) == ({} if "ours" in closed else {"order": "paid"})
+
+
+def test_a_program_without_our_storage_has_its_threads_aborted_as_in_zodb(location, in_worker):
+    with closing(ClientStorage(location)):
+        db = ZODB.DB(None)
+        connection = in_worker(db.open)
+        in_worker(lambda: connection.root().update(order="paid"))
+        db.close()
+        assert connection.opened is None
+        in_worker(transaction.commit)
+
+
+@APIS
+def test_a_closed_database_does_not_reuse_a_returned_connection(location, in_worker, api):
+    db, manager = api(ClientStorage(location)), transaction.TransactionManager()
+    connection = in_worker(lambda: connect(db, manager))
+    db.close()
+    in_worker(connection.close)
+    with pytest.raises(ConnectionStateError, match="closed"):
+        connect(db, manager)
+
+
+def test_a_reopened_database_is_not_read_through_its_closed_predecessor(location, in_worker):
+    databases, manager = {}, transaction.TransactionManager()
+    with open_database(MemoryStorage(), databases=databases, database_name="main") as main:
+        with open_database(ClientStorage(location), databases=databases, database_name="mounted"):
+            connection = in_worker(lambda: main.connect(manager))
+            assert in_worker(lambda: dict(connection.get_connection("mounted").root())) == {}
+            in_worker(lambda: connection.root().update(order="paid"))
+        in_worker(manager.commit)
+        in_worker(connection.close)
+        with open_database(ClientStorage(location), databases=databases, database_name="mounted") as mounted:
+            with mounted.transaction() as connection:
+                connection.root()["stock"] = 1
+            with main.transaction() as connection:
+                assert dict(connection.get_connection("mounted").root()) == {"stock": 1}
+
+
+@APIS
+def test_a_second_close_can_overtake_one_that_waits(location, monkeypatch, in_worker, api):
+    """A signal handler or another thread closes the database while the first call waits for a commit."""
+    storage, metadata = ClientStorage(location), TransactionMetaData()
+    db = api(storage)
+    in_worker(lambda: storage.tpc_begin(metadata))
+
+    def close_again(_):
+        in_worker(lambda: storage.tpc_abort(metadata))
+        db.close()
+
+    monkeypatch.setattr(committer, "CLOSE_TIMEOUT_SECONDS", SECONDS)
+    monkeypatch.setattr(committer, "time", mock.Mock(wraps=committer.time, sleep=close_again))
+    db.close()
+    assert not storage.is_connected()
 
 
 def test_more_connections_than_the_pool_keeps_can_be_closed_later(location, in_worker):
