@@ -11,7 +11,7 @@ from docs.generate.markdown import table
 
 INTRODUCTION = """\
 Opening a storage wraps these methods of ZODB and `transaction`, in the whole process and until it ends. Each
-wrapper calls the original method, and changes nothing for a connection to another storage.
+wrapper calls the original method, and changes nothing for a transaction that uses only other storages.
 [Decision 21](../decisions/0021-wrap-zodb.md) gives the reasons."""
 INSPECTIONS_INTRODUCTION = """\
 The client looks for these callers on the stack, and reads some of their private variables. It

@@ -26,7 +26,7 @@ from transaction import manager as thread_manager
 def wrap_database_close(original: Method) -> Method:
     def close(database: Any) -> None:
         adapter = getattr(database, "_mvcc_storage", None)
-        storage = find_own_storage(adapter)
+        storage = _find_committing_storage(adapter)
         with without_barrier():
             if storage is None and (adapter is None or not _list_protected(database)):
                 original(database)
@@ -37,6 +37,14 @@ def wrap_database_close(original: Method) -> Method:
                     _close_beside_threads(database, original)
 
     return close
+
+
+def _find_committing_storage(adapter: Any) -> Any:
+    """Return our storage if it takes the adapter's commits, also as the `changes` of a DemoStorage. Else None."""
+    if (storage := find_own_storage(adapter)) is not None:
+        return storage
+    changes = getattr(getattr(adapter, "_storage", None), "changes", None)
+    return changes if getattr(changes, "_is_raftstorage", False) else None
 
 
 def _close_beside_threads(database: Any, close: Method) -> None:
@@ -56,7 +64,7 @@ def _close_beside_threads(database: Any, close: Method) -> None:
 
 def _list_protected(database: Any) -> list[tuple[Any, Any]]:
     """Return the connections in use that the rule covers, each after its pool."""
-    is_ours = find_own_storage(getattr(database, "_mvcc_storage", None)) is not None
+    is_ours = _find_committing_storage(getattr(database, "_mvcc_storage", None)) is not None
     found = []
     with database._lock:
         for pool in (database.pool, *database.historical_pool.pools.values()):

@@ -1,7 +1,7 @@
 """Every method of ZODB and `transaction` that the client replaces, and the one function that replaces them.
 
 The wrappers are installed in the whole process, and stay after the storage is closed. Apart from those for Python
-3.14, they change nothing for a connection to another storage. The manual's list is generated from this table.
+3.14, they change nothing for a program on other storages. The manual's list is generated from this table.
 """
 
 from __future__ import annotations

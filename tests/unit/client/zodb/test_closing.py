@@ -19,6 +19,7 @@ from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.client.storage.commit import committer
 from transaction.interfaces import NoTransaction, TransientError
 from ZODB.Connection import TransactionMetaData
+from ZODB.DemoStorage import DemoStorage
 from ZODB.FileStorage import FileStorage
 from ZODB.POSException import ConnectionStateError, POSError
 
@@ -179,6 +180,16 @@ def test_a_second_close_can_overtake_one_that_waits(location, monkeypatch, in_wo
     monkeypatch.setattr(committer, "time", mock.Mock(wraps=committer.time, sleep=close_again))
     db.close()
     assert not storage.is_connected()
+
+
+def test_a_demo_storage_that_commits_to_ours_is_covered(location, in_worker):
+    db = ZODB.DB(DemoStorage(changes=ClientStorage(location)))
+    in_worker(lambda: db.open().root().update(order="paid"))
+    db.close()
+    with pytest.raises(ConnectionStateError):
+        in_worker(transaction.commit)
+    in_worker(transaction.abort)
+    assert read(location) == {}
 
 
 def test_more_connections_than_the_pool_keeps_can_be_closed_later(location, in_worker):
