@@ -112,7 +112,8 @@ def _advise(wal: Wal, flushed: FlushedState, identity: NodeIdentity, record: Seg
     applied = decode_membership(flushed.membership, identity)
     latest = Configurations(applied, flushed.applied_index, RaftLog(wal), PAGE_BYTES).latest
     if latest.configurations != (frozenset({identity.node_id}),):
-        return "Replace this node: move its directory aside, and start it with an empty directory and --join"
+        join = "--join --learner" if identity.node_id in latest.learners else "--join"
+        return f"Replace this node: move its directory aside, and start it with an empty directory and {join}"
     advice = (
         "The remaining data lists no other voter; if there is one, replace this node. Otherwise acknowledged "
         "commits may be lost: put the missing files back, or restore a backup"

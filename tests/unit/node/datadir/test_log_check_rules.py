@@ -76,6 +76,15 @@ def test_accepting_a_loss_needs_remaining_data_and_no_other_voter(
     assert ("--accept-log-loss" in str(refused.value)) == is_offered
 
 
+@pytest.mark.parametrize("is_learner", [False, True])
+def test_the_advice_for_a_lost_tail_keeps_the_role(tmp_path, record, is_learner):
+    membership = Membership.initial([2], [1]) if is_learner else Membership.initial([1, 2], [3])
+    record.write(9)
+    with closing(filled(tmp_path, 1)) as wal, pytest.raises(LogTailLost, match="--join") as refused:
+        check_log(wal, FlushedState(1, 1, membership.encode()), InstalledDatabase("db", 0, 0), ALONE, record)
+    assert ("--learner" in str(refused.value)) == is_learner
+
+
 def test_a_failing_disk_fails_the_record_of_a_new_segment(record, disk):
     record.advance(1)
     disk.fails = lambda step: errno.EIO * step.startswith("sync")
