@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import sys
+import sysconfig
 from itertools import chain
 from pathlib import Path
 
@@ -35,6 +36,9 @@ def build_python_environment() -> dict[str, str]:
         paths = _list_search_paths(Path.cwd())
     except FileNotFoundError:  # the working directory was deleted
         paths = [each for each in map(Path, sys.path) if each.is_absolute()]
+    # This process may have imported a standard module before a directory with a file of that name was added.
+    standard = Path(sysconfig.get_path("stdlib"))
+    paths.sort(key=lambda path: path not in (standard, standard / "lib-dynload"))
     # PYTHONPATH cannot quote its separator.
     names = [str(path) for path in paths if os.pathsep not in str(path)]
     return os.environ | {"PYTHONPATH": os.pathsep.join(names)}

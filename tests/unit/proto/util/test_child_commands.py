@@ -103,3 +103,15 @@ def test_a_module_is_spawned_from_a_launcher_script(tmp_path):
     packages = [str(eggs), *(each for each in sys.path if each.endswith("site-packages"))]
     (tmp_path / "launcher").write_text(LAUNCHER.format(packages=packages))
     subprocess.run([tmp_path / "bare/bin/python", "launcher"], cwd=tmp_path, env={}, check=True)
+
+
+@pytest.mark.integration
+def test_an_added_directory_replaces_no_standard_module(tmp_path, monkeypatch):
+    """pytest adds the directory of each test file."""
+    for name in ("secrets", "random", "_csv"):
+        (tmp_path / f"{name}.py").write_text("raise SystemExit(1)")
+    (tmp_path / "application.py").touch()
+    with monkeypatch.context() as patch:
+        patch.setattr(sys, "path", [str(tmp_path), *sys.path])
+        environment = build_python_environment()
+    subprocess.run(build_python_command("-c", "import application, csv, secrets"), env=environment, check=True)
