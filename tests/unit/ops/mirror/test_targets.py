@@ -100,6 +100,22 @@ def test_unusable_targets_are_reported_without_a_password(source, tmp_path, nobo
     assert other.read_bytes() == content
 
 
+@pytest.mark.parametrize(
+    "words",
+    [
+        "mirror host=db password=hunter2",
+        "mirror password= hunter2",
+        "mirror host=db password = hunter2 dbname=shop",
+        "mirror site.sqlite postgresql://ann:hunter2@db/shop",
+        "import host=db dbname=shop password=hunter2",
+        "postgresql://ann:hunter2@db/shop",
+    ],
+)
+def test_a_usage_error_has_no_password(words):
+    result = CliRunner().invoke(app, words.split())
+    assert result.exit_code == 2 and "***" in result.output and "hunter2" not in result.output
+
+
 # ---- SQLite -------------------------------------------------------------------------------------------------
 
 
