@@ -8,11 +8,12 @@ from __future__ import annotations
 import json
 import re
 from base64 import b64decode
+from datetime import time
 from importlib.metadata import version
 from typing import Any, NamedTuple
 
 from raftstorage.ops.mirror.python2 import may_have_strings, rewrite_strings
-from raftstorage.ops.mirror.times import format_with_offset, read_local_time
+from raftstorage.ops.mirror.times import format_with_offset, protect_offsets, read_local_time, restore_timezone
 from zodb_json_codec import decode_zodb_record_for_pg_json
 
 #: Changes whenever a record gets other JSON than before. Every mirror then rebuilds itself.
@@ -21,7 +22,7 @@ RULES_VERSION = 1
 #: The start of nearly every record of Python 3, or of a converted database.
 _PROTOCOL_3_CLASS = b"\x80\x03c"
 #: JSON without these texts needs no correction, and is not parsed. Inside a string, the quotes would be escaped.
-_SUSPECT_TEXT = re.compile(r'"@(?:ref":\{|tz":|cls":\["datetime","datetime"\])')
+_SUSPECT_TEXT = re.compile(r'"@(?:ref":\{|tz":|cls":\["datetime","(?:date)?time"\])')
 _BYTES = re.compile(r'\{"@b":"((?:[A-Za-z0-9+/]{4})*+(?:[A-Za-z0-9+/]{2}==|[A-Za-z0-9+/]{3}=)?)"\}')
 _OID_BASE64 = re.compile(r"[A-Za-z0-9+/]{11}=")
 
@@ -59,8 +60,9 @@ def _list_bytes(state: State) -> set[bytes]:
 
 
 def _decode(record: bytes) -> str:
-    _, _, text, _ = decode_zodb_record_for_pg_json(record)
-    return str(text)
+    protected = protect_offsets(record)
+    _, _, text, _ = decode_zodb_record_for_pg_json(protected)
+    return str(text) if protected is record else restore_timezone(text)
 
 
 def _correct(text: str) -> State:
@@ -94,10 +96,14 @@ class _Corrector:
             return value
         local, zone = found
         text = format_with_offset(local, zone)
+        if text is None and isinstance(local, time):
+            self.problem = self.problem or "a time of day lacks its offset, which is unknown or needs a date"
+            return {"@time": local.isoformat(), "@tz": zone}
         if text is None:
             self.problem = "a time is under @local instead of @dt, because the offset of its zone is unknown"
             return {"@dt": None, "@local": local.isoformat(), "@tz": zone}
-        return value | {"@dt": text} if "@dt" in value else {"@dt": text}
+        key = "@time" if isinstance(local, time) else "@dt"
+        return value | {key: text} if key in value else {key: text}
 
 
 def _correct_reference(reference: Any) -> Any:

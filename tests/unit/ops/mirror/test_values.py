@@ -36,6 +36,7 @@ TEXTS = ["", "title", "Zürich \U0001f600", 'a"\\b\n', "nul\0", '{"@ref":{"@b":"
 ZONES = [
     None, UTC, timezone(timedelta(minutes=-210)), timezone(timedelta(hours=2), "CEST"),
     timezone(timedelta(seconds=3723), "odd"), timezone(timedelta(hours=23), "far"),
+    timezone(timedelta(seconds=3723)), timezone(timedelta(seconds=-30)), timezone(timedelta(hours=-23)),
     pytz.utc, pytz.FixedOffset(-90), pytz.timezone("Etc/GMT+5"), pytz.timezone("Europe/Berlin"),
     pytz.timezone("America/Denver"), ZoneInfo("Europe/Berlin"), ZoneInfo("Australia/Lord_Howe"),
     tz.tzutc(), tz.tzoffset("IST", 19800), tz.gettz("Europe/Berlin"),
@@ -232,6 +233,25 @@ def test_a_record_of_python_2_has_text_and_references(decode):
             "time": {"@dt": "2027-07-01T10:00:00"},
         },
     )
+
+
+@pytest.mark.parametrize("zone", [*ZONES[1:], timezone(timedelta(microseconds=5)), ZoneInfo("Etc/GMT-3")], ids=str)
+def test_a_time_of_day_has_its_offset_or_an_error(decode, zone):
+    value = time(3, 4, 5, tzinfo=zone)
+    (content,) = decode(write_record(value))
+    found = time.fromisoformat(json.loads(content.state)["value"]["@time"])
+    assert (found.tzinfo is None) == (value.utcoffset() is None) == (content.error is not None)
+    first, second = (
+        datetime.combine(NOON, each, None) - (each.utcoffset() or timedelta()) for each in (found, value)
+    )
+    assert first.time() == second.time()
+
+
+def test_an_odd_offset_changes_no_other_value(decode):
+    others = [UTC, NOON.replace(tzinfo=UTC), "cdatetime\ntimezone\n", '"@cls":["datetime","TIMEZONE"]']
+    odd = NOON.replace(tzinfo=timezone(timedelta(seconds=1)))
+    alone, beside = (json.loads(each.state) for each in decode(write_record(others), write_record([*others, odd])))
+    assert beside["value"] == [*alone["value"], {"@dt": "2027-01-01T11:59:59+00:00"}]
 
 
 NOON = datetime(2027, 1, 1, 12)
