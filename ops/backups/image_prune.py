@@ -9,7 +9,7 @@ from raftstorage.client.backup.archive import Archive
 from raftstorage.client.backup.locations import open_subdirectory
 from raftstorage.client.backup.manifest import DATABASES, IMAGES
 from raftstorage.client.backup.set_index import SetIndex
-from raftstorage.client.backup.stores import DAMAGE_ERRORS, BackupError, Store
+from raftstorage.client.backup.stores import DAMAGE_ERRORS, BackupError, Refused, Store
 from raftstorage.ops.backups.images import (
     Image,
     ImagedDatabase,
@@ -51,7 +51,7 @@ def delete_orphaned_image(backups: SetIndex) -> list[str]:
     """
     store = backups.store
     try:
-        image = read_image(store)
+        image = _find_image(store)
         if image is None or not any(_is_deleted(backups, each) for each in image.databases[1:]):
             return []
         backups.archive("").require_present()  # an unmounted disk proves nothing
@@ -64,6 +64,15 @@ def delete_orphaned_image(backups: SetIndex) -> list[str]:
     except BackupError as error:
         return [f"the image in {store.name}/{IMAGES} may have a database whose directory was deleted: {error}"]
     return [f"deleted the image in {store.name}, because it had a database whose directory was deleted"]
+
+
+def _find_image(store: Store) -> Image | None:
+    try:
+        return read_image(store)
+    except Refused:  # under some access policies, a store answers 403 for a missing file
+        if any(store.files(IMAGES)):
+            raise
+        return None
 
 
 def _is_deleted(backups: SetIndex, database: ImagedDatabase) -> bool:

@@ -1,8 +1,10 @@
 """What the jobs and `status` do when a backup of named databases, or one of its directories, is deleted."""
 
 import json
+import re
 import shlex
 import shutil
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -11,11 +13,14 @@ from raftstorage.client.backup.locations import open_store
 from raftstorage.client.backup.stores import BackupError
 from raftstorage.ops.backups import single, writer
 from raftstorage.ops.backups.backup_set import BackupSet
+from raftstorage.ops.backups.image_prune import delete_orphaned_image
 from raftstorage.ops.backups.job import BackupRemoved
 from raftstorage.ops.backups.set_job import BackupSetJob
 
 from tests.support.ledger import run
+from tests.support.mock_bucket import Bucket, serve_bucket
 from tests.unit.ops.backups.image_model import Site
+from tests.unit.ops.backups.traffic import LOCATION
 
 pytestmark = pytest.mark.integration
 
@@ -75,6 +80,65 @@ def test_a_job_writes_nothing_into_its_emptied_backup_and_one_command_starts_ane
     site.back_up()
     assert [len(each.copies) for each in site.catalog.list().databases] == [1, 1, 1]
     assert read_status(site).startswith("healthy")
+
+
+@pytest.fixture
+def mock_bucket(monkeypatch):
+    with serve_bucket(bucket := Bucket()) as variables:
+        for name, value in variables.items():
+            monkeypatch.setenv(name, value)
+        yield bucket
+
+
+@pytest.mark.parametrize("label", [0, 1], ids=["default", "named"])
+def test_the_advice_starts_anew_in_a_bucket_emptied_during_a_segment(tmp_path, mock_bucket, monkeypatch, label):
+    store, copy_blob = open_store(LOCATION), writer._Run.copy_blob
+
+    def delete(prefix):
+        for file in list(store.files(prefix)):
+            store.remove(file.name)
+
+    def empty_first(*arguments):
+        delete("")
+        return copy_blob(*arguments)
+
+    with Site(tmp_path, LOCATION) as site:
+        site.commit(site.create("shop"))
+        with BackupSetJob(BackupSet(open_store(LOCATION)), site.addresses, 30, stays_connected=True) as job:
+            job.run()
+            site.commit(label, "b", b"later")
+            with monkeypatch.context() as patch:
+                patch.setattr(writer._Run, "copy_blob", empty_first)
+                for _ in range(2):
+                    with suppress(BackupError):
+                        job.run()
+        (finding,) = json.loads(read_status(site, "--json"))["findings"]
+        run(*shlex.split(finding["advice"].rpartition("raftstorage ")[2]))
+        refusal = run("backup", LOCATION, "--all", "--cluster", site.addresses, status=2)
+        for folder in re.search(r"delete (.*) there", refusal)[1].split(", "):
+            delete(folder)
+        site.back_up()
+        assert read_status(site).startswith("healthy")
+
+
+@pytest.mark.parametrize("name", ["databases/shop.sql", f"databases/{'f' * 32}/BACKUP-999999999998.json"])
+def test_no_advice_deletes_a_folder_that_has_more_than_a_job_can_leave(tmp_path, name):
+    store = open_store(str(tmp_path))
+    store.create(f"databases/{'0' * 32}/segments/left.zst", b"data")
+    store.create(name, b"data")
+    with pytest.raises(BackupError) as refused:
+        Archive(store).require_usable_location()
+    assert "delete " not in str(refused.value)
+
+
+def test_a_backup_without_an_image_gets_no_warning_from_a_store_that_denies_missing_files(mock_bucket):
+    mock_bucket.denies_missing_files = True
+    assert delete_orphaned_image(BackupSet(open_store(LOCATION))) == []
+
+
+def test_a_restore_prints_no_empty_default_database(site, tmp_path):
+    text = run("restore", site.location, "--all", "--dir", tmp_path / "restored")
+    assert "database shop:" in text and "database 1:" not in text
 
 
 def test_summaries_describe_the_databases_with_data(site):
