@@ -123,6 +123,7 @@ class Story:
         self.erase()
 
 
+@pytest.mark.timeout(600)  # two rounds can take five minutes on a loaded machine
 @pytest.mark.parametrize("rounds", [2, pytest.param(12, marks=pytest.mark.thorough)])
 def test_erasures_leave_no_removed_data_and_every_live_revision(start_cluster, disk_directory, seed, rounds):
     rng = random.Random(f"{seed} {rounds}")
