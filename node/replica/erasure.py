@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import TypeVar, cast
 
 from raftstorage.node.datadir.disk_space import DiskWatcher, disk_usage
-from raftstorage.node.datadir.old_copies import list_inactive_databases, list_snapshots
+from raftstorage.node.datadir.old_copies import list_inactive_databases, list_snapshots, list_unregistered_links
 from raftstorage.node.engine.chunk_erasure import ChunkEraser, ChunkMismatch, sync_database_directory
 from raftstorage.node.engine.types import EngineError, EngineWriteError, ErasureStep
 from raftstorage.node.replica.db_compaction import ReclaimGate, reclaim
@@ -95,10 +95,15 @@ class Eraser:
         return self._store is self._driver.databases.shared.store
 
     async def inspect(self) -> None:
-        """Check that the node knows of no corruption, and has no database but the active one."""
+        """Check that the node knows of no corruption, and has no data outside its active database."""
         if self._parts.installer is not None:
             await self._parts.installer.discard_partial_snapshot()
         await self._wait(self._describe_inactive_database)
+        self._require_store()
+        await self._wait_until_gone(
+            partial(list_unregistered_links, self._store.blob_files),
+            lambda path: f"a failure has left the unused file {path}. Restart the node, and erase again",
+        )
         self._require_store()
 
     async def rewrite(self) -> None:
@@ -227,17 +232,21 @@ class Eraser:
 
     async def _wait_for_snapshots(self) -> None:
         """Wait until the node has none of its present Raft snapshots, which share its old files."""
-        directory = self._parts.directory
         self._retire_snapshots()
-        old = await self._parts.in_thread(partial(list_snapshots, directory))
+        await self._wait_until_gone(
+            partial(list_snapshots, self._parts.directory),
+            lambda path: f"the Raft snapshot {path} is in use. Erase again once all members have caught up",
+        )
 
-        async def describe_snapshot() -> str:
-            remaining = old & await self._parts.in_thread(partial(list_snapshots, directory))
-            if not remaining:
-                return ""
-            return f"the Raft snapshot {min(remaining)} is in use. Erase again once all members have caught up"
+    async def _wait_until_gone(self, list_paths: Callable[[], set[Path]], describe: Callable[[Path], str]) -> None:
+        """Wait until `list_paths` returns none of the paths that it returns now."""
+        old = await self._parts.in_thread(list_paths)
 
-        await self._wait(describe_snapshot)
+        async def describe_remaining() -> str:
+            remaining = old & await self._parts.in_thread(list_paths)
+            return describe(min(remaining)) if remaining else ""
+
+        await self._wait(describe_remaining)
 
     async def _describe_inactive_database(self) -> str:
         try:

@@ -110,6 +110,7 @@ class _Run:
         # The name and the pack tid of each database whose earlier pack is unfinished, by number.
         self._unfinished: dict[int, tuple[str, bytes]] = {}
         self._kept: dict[str, str] = {}  # The code of each finished pack's `KeepReason`, by database name.
+        self._uploading: list[str] = []  # The databases with uncommitted data from before the run.
         self._has_begun_rewriting = False
 
     @property
@@ -143,6 +144,7 @@ class _Run:
                 digests = await self._verify(request.tids)
             case pb.EraseRequest.REWRITE:
                 await self._wait_for_packs()
+                self._update_uploads()
                 self._has_begun_rewriting = True
                 await self._eraser.rewrite()
                 log.info("erased the data that packs and drops had removed")
@@ -157,13 +159,22 @@ class _Run:
         report = pb.EraseReport(done=True, is_erased=self._eraser.is_erased)
         self._update_packs()
         report.kept_garbage.update(self._kept)
-        for number, engine in self._databases.engines.items():
-            if engine.fragments.has_orphans or engine.blobs.has_stale_uploads(int(self._started_at * 1000)):
-                report.unfinished_uploads.append(self._databases.catalog.rows[number].name)
+        self._update_uploads()
+        report.unfinished_uploads.extend(self._uploading)
         for number, (name, tid) in self._unfinished.items():
             packed = self._databases.engines.get(number)
             report.unfinished_packs[name] = packed is not None and _waits_for_subscriber(packed, tid)
         return report
+
+    def _update_uploads(self) -> None:
+        """Record which databases have uncommitted data. The rewriting may copy it even if it expires meanwhile."""
+        if self._has_begun_rewriting:
+            return
+        self._uploading = [
+            self._databases.catalog.rows[number].name
+            for number, engine in self._databases.engines.items()
+            if engine.fragments.has_orphans or engine.blobs.has_stale_uploads(int(self._started_at * 1000))
+        ]
 
     # ---- earlier packs -------------------------------------------------------------------------------
 

@@ -7,15 +7,18 @@ import threading
 from contextlib import ExitStack, closing
 
 import pytest
+from raftstorage.client import ClientStorage
+from raftstorage.client.cluster.calls.blobs import upload
 from raftstorage.node.engine import chunk_erasure
 from raftstorage.node.engine.store.rocksdb import RocksStore
 from raftstorage.node.replica import erasure
 from raftstorage.node.service.admin import erasure as service
 from raftstorage.ops.admin.erase import erase_cluster
+from raftstorage.proto import storage_pb2 as pb
 from ZODB.utils import z64
 
 from tests.support.blob_tier import run
-from tests.support.canaries import find_canaries
+from tests.support.canaries import embed, find_canaries, new_canary
 from tests.support.erasure_model import ModelDatabase, check_erased
 
 pytestmark = pytest.mark.integration
@@ -139,6 +142,18 @@ def test_an_unfinished_upload_survives(nodes, packed, rng):
     packed._record(key, data, set())
     packed.check_revisions()
     assert [copy["kind"] for copy in reports[0]["untouched"]] == ["upload"]
+
+
+def test_an_upload_that_is_discarded_after_the_rewriting_is_still_named(nodes, monkeypatch, rng, tmp_path):
+    canary = new_canary(rng)
+    (path := tmp_path / "blob").write_bytes(embed(canary, 200_000, rng))
+    with closing(ClientStorage(nodes.addresses)) as storage, path.open("rb") as file:
+        upload(storage.cluster, file.fileno(), durable=True)
+        expire = pb.Command(expire_uploads=pb.ExpireUploadsCommand(stamp=1 << 62)).SerializeToString()
+        after_rewriting(monkeypatch, lambda parts: parts.driver.propose_many([expire]))
+        result = erase(nodes.addresses)
+    assert not nodes.nodes[1].driver.databases.default.blobs.upload_bytes
+    assert [copy["kind"] for copy in result["untouched"]] == ["upload"]
 
 
 @pytest.mark.parametrize("is_open", [True, False])
@@ -284,6 +299,19 @@ def test_another_copy_in_the_data_directory_is_named_and_kept(nodes):
     (error,) = list_errors(erase(nodes.addresses, "--timeout", "1", status=1))
     assert "db-before-upgrade" in error
     assert (directory / "db-before-upgrade").is_dir()
+
+
+@pytest.mark.parametrize("suffix", [".kept", ".linking"])
+def test_a_link_that_the_node_has_lost_is_named_until_a_restart(nodes, rng, suffix):
+    """A failed sync or rename leaves such a link to a log segment, and a refused proposal one to a blob."""
+    directory, canary = nodes.options[1].directory, new_canary(rng)
+    (path := directory / "db" / f"{'0' * 32}{suffix}").write_bytes(canary)
+    (error,) = list_errors(erase(nodes.addresses, "--timeout", "2", status=1))
+    assert path.name in error
+    nodes.stop(1)
+    nodes.start(1)
+    assert erase(nodes.addresses)["ok"]
+    check_erased(directory, {canary})
 
 
 def test_a_second_run_is_refused_until_the_first_has_ended(nodes, monkeypatch):
