@@ -9,6 +9,7 @@ from itertools import chain
 from pathlib import Path
 
 from raftstorage.proto.util.extras import EXTRA_MODULES
+from raftstorage.proto.util.presence import is_file
 
 #: The modules of RaftStorage and of its dependencies, apart from those of the extras.
 _REQUIRED_MODULES = (
@@ -38,7 +39,7 @@ def build_python_environment() -> dict[str, str]:
         paths = [each for each in map(Path, sys.path) if each.is_absolute()]
     # This process may have imported a standard module before a directory with a file of that name was added.
     standard = Path(sysconfig.get_path("stdlib"))
-    paths.sort(key=lambda path: path not in (standard, standard / "lib-dynload"))
+    paths.sort(key=lambda path: not path.is_relative_to(standard) and _has_standard_module(path))
     # PYTHONPATH cannot quote its separator.
     names = [str(path) for path in paths if os.pathsep not in str(path)]
     return os.environ | {"PYTHONPATH": os.pathsep.join(names)}
@@ -54,6 +55,15 @@ def _list_search_paths(working_directory: Path) -> list[Path]:
     if _has_supplied_dependency(working_directory):
         return paths
     return [path for path in paths if not _is_same_directory(path, working_directory)]
+
+
+def _has_standard_module(directory: Path) -> bool:
+    """Return whether a directory has a module or package with the name of a standard module."""
+    try:
+        entries = [each for each in directory.iterdir() if each.stem in sys.stdlib_module_names]
+        return any(each.suffix == ".py" or is_file(each / "__init__.py") for each in entries)
+    except OSError:  # a zip file, for example
+        return False
 
 
 def _has_supplied_dependency(directory: Path) -> bool:

@@ -115,3 +115,12 @@ def test_an_added_directory_replaces_no_standard_module(tmp_path, monkeypatch):
         patch.setattr(sys, "path", [str(tmp_path), *sys.path])
         environment = build_python_environment()
     subprocess.run(build_python_command("-c", "import application, csv, secrets"), env=environment, check=True)
+
+
+def test_another_added_directory_stays_first(tmp_path, monkeypatch):
+    """Its `sitecustomize` must win over the one that Debian has among the standard modules."""
+    (tmp_path / "sitecustomize.py").touch()
+    (tmp_path / "html").mkdir()
+    (tmp_path / "profile.txt").touch()
+    monkeypatch.syspath_prepend(tmp_path)
+    assert list_child_paths()[0] == str(tmp_path)
