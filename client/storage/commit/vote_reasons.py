@@ -41,7 +41,7 @@ def find_vote_reason(
 
     Args:
         commit: The commit, whose changes are complete.
-        is_one_phase: Whether the caller has asked for both phases at once, and so cannot abort in between.
+        is_one_phase: Whether the caller has asked for both phases in one call, and so cannot abort in between.
         has_known_layers: Whether all layers between the database and the storage are known.
         expects_conflict: Whether the previous commit has had a conflict that the leader could not merge.
     """

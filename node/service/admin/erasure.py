@@ -1,7 +1,7 @@
 """The node's side of `raftstorage erase`.
 
 A run first *holds* every member, with a call that stays open. A node serves only the run that holds it, and
-accepts the next run only when the work of the last has ended. So two runs never work on different nodes at once.
+accepts the next run only when the work of the last has ended. So two runs never work on different nodes together.
 """
 
 from __future__ import annotations

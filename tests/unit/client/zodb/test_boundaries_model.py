@@ -170,7 +170,7 @@ class Program(ExitStack):
         self.commit((OSError, ConflictError))
 
     def abort_with_synchronizer(self):
-        """The synchronizer starts the next transaction, and another client changes its object at once."""
+        """The synchronizer starts the next transaction, and another client then changes its object."""
         if self.is_explicit:
             return
         key, other_key = self.rng.sample(KEYS, 2)
