@@ -126,9 +126,13 @@ class Branch:
                 connection = db.open(manager) if self._api == "ZODB.DB" else db.connect(manager)
                 stack.callback(connection.close)
                 roots[name] = connection
-            stack.callback(manager.abort)
-            manager.begin()
-            yield manager, {name: connection.root() for name, connection in roots.items()}
+            # An abort after the commit would wait out an outage, and so date the outcome after a later rollback.
+            try:
+                manager.begin()
+                yield manager, {name: connection.root() for name, connection in roots.items()}
+            except BaseException:
+                manager.abort()
+                raise
 
 
 def _move_money(roots: dict, transfer: Transfer) -> None:
