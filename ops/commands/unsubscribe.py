@@ -9,7 +9,6 @@ from raftstorage.client import ClusterError
 from raftstorage.client.cluster.calls import admin
 from raftstorage.ops.addresses import DEFAULT_ADDRESSES
 from raftstorage.ops.arguments.options import ChangedDatabaseOption, JsonOption, LeaderTimeout
-from raftstorage.ops.backups.subscribers import list_subscribers, select_subscribers
 from raftstorage.ops.connect.clusters import open_cluster
 from raftstorage.ops.output.errors import CommandError
 from raftstorage.ops.output.terminal import cli_command, echo, print_result
@@ -31,6 +30,8 @@ def unsubscribe(
 
     The location of a backup of all databases is unregistered from all of them.
     """
+    from raftstorage.ops.backups.subscribers import list_subscribers, select_subscribers  # imports ZODB
+
     try:
         subscribers = list_subscribers(addresses, timeout)
         selected, related = select_subscribers(subscribers, copy, addresses)
