@@ -13,10 +13,12 @@ from raftstorage.client.cluster.snapshots.latest_tid import (
     LatestTidQuery,
     latest_tid_flow,
 )
+from raftstorage.client.cluster.snapshots.shared_barrier import SharedBarrier
 from raftstorage.client.cluster.streams.catch_up import DEFERRAL_PAUSE_SECONDS
 from raftstorage.client.cluster.streams.direct import DirectStreamPool
 from raftstorage.client.cluster.streams.replicas import Replicas
 from raftstorage.client.errors import ClientDisconnected
+from raftstorage.client.routing.witnesses import describe_path
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.databases import MAX_BARRIER_DATABASES
 from raftstorage.proto.transport.channels import SESSION_KEY
@@ -31,8 +33,12 @@ class ReadBarrier:
         self._context = replicas.context
         self._catch_up = replicas.catch_up
         self._direct = direct
-        self._latest_tid_query = LatestTidQuery(
+        shared = SharedBarrier(
             partial(self.read_point_direct, needs_primary=replicas.context.has_other_site),
+            partial(describe_path, replicas.table),
+        )
+        self._latest_tid_query = LatestTidQuery(
+            shared.fetch,
             self._query_latest_tid,
             cluster.call_soon,
             replicas.table,

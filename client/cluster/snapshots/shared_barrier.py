@@ -1,0 +1,91 @@
+"""Lets threads share a read barrier while barriers are overdue.
+
+**A thread uses only a barrier that was sent after the thread had asked.** A barrier becomes `_latest` once, before
+it is sent. A thread that has found another barrier there is therefore in time for that barrier's successor.
+
+There is no lock, because an asynchronous exception can stop a thread at any statement. Every wait has a limit,
+after which the thread sends a barrier itself.
+"""
+
+from __future__ import annotations
+
+import math
+import time
+from collections.abc import Callable
+from itertools import count
+
+from raftstorage.client.cluster.wakeup import Wakeup
+from raftstorage.proto.util.round_trips import RoundTripFloor
+
+#: The longest wait for an overdue barrier, which may be lost, or belong to the code that a signal has interrupted.
+MAX_OVERDUE_WAIT_SECONDS = 0.02
+#: The longest wait for the thread that sends the shared barrier.
+MAX_SHARED_WAIT_SECONDS = 0.5
+
+
+class _Barrier:
+    """One request, and the threads that wait for its end."""
+
+    def __init__(self) -> None:
+        self.sent_at = math.inf
+        self.tid: bytes | None = None  # set once the barrier has ended
+        self.successor: _Barrier | None = None
+        self.arrivals = count()  # of the threads that share this barrier; the first thread sends it
+        self._waiters: list[Wakeup] = []
+
+    def wait(self, timeout: float) -> None:
+        waiter = Wakeup()
+        self._waiters.append(waiter)
+        if self.tid is None:
+            waiter.wait(timeout)
+
+    def end(self, tid: bytes) -> None:
+        self.tid = tid
+        for waiter in self._waiters:
+            waiter.set()
+
+
+class SharedBarrier:
+    """Calls `query` for one thread or for several. It is thread-safe.
+
+    Args:
+        query: Returns the latest tid, or b"" if it has failed.
+        describe_path: Returns a value that changes with the leader and with the voters that respond.
+    """
+
+    def __init__(self, query: Callable[[], bytes], describe_path: Callable[[], object]) -> None:
+        self._query = query
+        self._describe_path = describe_path
+        self._floor = RoundTripFloor()
+        self._latest = _Barrier()
+
+    def fetch(self) -> bytes:
+        """Return the result of a query that has begun after this call."""
+        latest = self._latest
+        if latest.tid is not None or not self._is_overdue(latest):
+            return self._send(_Barrier())
+        # Two threads may each create a successor, which only costs a request.
+        shared = latest.successor = latest.successor or _Barrier()
+        if next(shared.arrivals) == 0:
+            return self._send(shared, after=latest)
+        shared.wait(MAX_SHARED_WAIT_SECONDS)
+        return self._send(_Barrier()) if shared.tid is None else shared.tid
+
+    def _is_overdue(self, barrier: _Barrier) -> bool:
+        elapsed = time.monotonic() - barrier.sent_at
+        if elapsed > self._floor.seconds:  # otherwise the path does not matter
+            self._floor.set_path(self._describe_path())
+        return elapsed > self._floor.seconds
+
+    def _send(self, barrier: _Barrier, after: _Barrier | None = None) -> bytes:
+        tid = b""
+        try:
+            if after is not None:
+                after.wait(MAX_OVERDUE_WAIT_SECONDS)
+            self._latest = barrier
+            barrier.sent_at = time.monotonic()
+            if tid := self._query():
+                self._floor.record(time.monotonic() - barrier.sent_at)
+            return tid
+        finally:
+            barrier.end(tid)
