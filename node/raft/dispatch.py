@@ -53,6 +53,8 @@ def step(core: RaftCore, message: Message) -> None:
         return
     if message.term > core.term:
         if message.type in VOTE_REQUESTS and core.has_live_leader and not message.transfer:
+            if message.type is MessageType.PRE_VOTE:
+                core.evidence.ignored_pre_vote = message
             return  # the leader is alive; the sender may have been partitioned or removed (thesis 4.2.3)
         # Pre-votes and granted pre-vote replies carry a future term, which must not be adopted. A rejection
         # carries the sender's actual term.

@@ -23,7 +23,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
-from raftstorage.node.raft.types import MessageType
+from raftstorage.node.raft.types import Message, MessageType
 
 if TYPE_CHECKING:
     from raftstorage.node.raft.core import RaftCore
@@ -47,33 +47,42 @@ class Evidence:
         penalties: How unfit each voter was to lead at that report. A voter that is not listed has 0, the best.
         awaited_index: The index of the entry that was presumably arriving when bytes began to count, or 0.
         awaited_ticks: Ticks since `awaited_index` was set.
+        ignored_pre_vote: The latest pre-vote that was ignored in this tick, because the leader seemed alive.
     """
 
     gone_ticks: int | None = None
     penalties: Mapping[int, int] = field(default_factory=dict)
     awaited_index: int = 0
     awaited_ticks: int = 0
+    ignored_pre_vote: Message | None = None
 
     def tick(self) -> None:
+        self.ignored_pre_vote = None
         if self.gone_ticks is not None:
             self.gone_ticks += 1
         if self.awaited_index:
             self.awaited_ticks += 1
 
 
-def on_peer_gone(core: RaftCore, node: int, penalties: Mapping[int, int]) -> None:
-    """If `node` is the leader, stop treating it as live, and prepare to campaign."""
-    if _is_followed(core, node) and core.evidence.gone_ticks is None:
-        core.evidence.gone_ticks, core.evidence.penalties = 0, penalties
+def on_peer_gone(core: RaftCore, node: int, penalties: Mapping[int, int]) -> bool:
+    """If `node` is the leader, stop treating it as live. Return whether the report is new."""
+    if not _is_followed(core, node) or core.evidence.gone_ticks is not None:
+        return False
+    core.evidence.gone_ticks = 0
+    core.evidence.penalties = penalties
+    return True
 
 
 def is_campaign_due(core: RaftCore) -> bool:
-    """Return whether to start a pre-vote because the leader is gone. Voters begin in the successor order."""
+    """Return whether to start a pre-vote because the leader is gone. Voters begin in the successor order.
+
+    The first successor does not wait for a tick, which would be the largest part of a failover.
+    """
     ticks = core.evidence.gone_ticks
     if ticks is None or ticks > MAX_GONE_TIMEOUTS * core.config.election_ticks:
         return False
     rank = sum(_is_earlier_successor(core, node) and node != core.leader for node in core.membership.voters)
-    return core.leader == 0 or ticks > STAGGER_TICKS * rank
+    return core.leader == 0 or rank == 0 or ticks > STAGGER_TICKS * rank
 
 
 def is_pre_vote_premature(core: RaftCore, node: int) -> bool:

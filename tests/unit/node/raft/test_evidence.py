@@ -90,12 +90,14 @@ def test_evidence_about_another_follower_has_no_effect(method: str) -> None:
 
 
 @pytest.mark.parametrize(("size", "learners"), [(3, ()), (5, ()), (3, (4,))])
-def test_the_first_voter_is_elected_in_the_next_tick(size: int, learners: tuple[int, ...]) -> None:
+@pytest.mark.parametrize("order", [1, -1], ids=["it hears first", "it hears last"])
+def test_the_first_voter_is_elected_without_a_tick(size: int, learners: tuple[int, ...], order: int) -> None:
     cluster = led(size, learners)
     cluster.crash(1)
-    for node in cluster.nodes.keys() - {1}:
+    for node in sorted(cluster.nodes.keys() - {1})[::order]:
         cluster[node].record_peer_gone(1)
-    run(cluster, 1)
+        cluster.pump(node)
+        cluster.settle()
     assert cluster.leaders == {1: 1, 2: 2}
     run(cluster, 3 * ELECTION)
     assert cluster.leaders == {1: 1, 2: 2}
@@ -186,15 +188,25 @@ def test_a_minority_that_loses_its_links_deposes_nobody(size: int, minority: tup
 @pytest.mark.parametrize("is_complete", [False, True])
 def test_the_leaders_next_bytes_restore_the_whole_timeout(is_complete: bool) -> None:
     cluster = led()
-    cluster[2].record_peer_gone(1)
-    assert not cluster[2].has_live_leader
+    cluster[3].record_peer_gone(1)
+    assert not cluster[3].has_live_leader
     if is_complete:
-        deliver_message(cluster, MessageType.HEARTBEAT, 1, 1, to=2)
+        deliver_message(cluster, MessageType.HEARTBEAT, 1, 1, to=3)
     else:
-        cluster[2].record_partial_message(1)
-    assert cluster[2].has_live_leader
-    cluster.tick(2, ELECTION)
-    assert role(cluster, 2) is Role.FOLLOWER
+        cluster[3].record_partial_message(1)
+    assert cluster[3].has_live_leader
+    cluster.tick(3, ELECTION)
+    assert role(cluster, 3) is Role.FOLLOWER
+
+
+def test_a_report_revives_no_pre_vote_of_an_earlier_tick() -> None:
+    cluster = led()
+    cluster[2].record_peer_gone(1)
+    cluster.pump(2)
+    cluster.settle()
+    cluster.tick(3)
+    cluster[3].record_peer_gone(1)
+    assert cluster[3].take_output() == Output()
 
 
 @pytest.mark.parametrize("unfit", [{2: 2, 3: 3}, {2: 3, 3: 2}], ids=["both yield", "neither yields"])
@@ -223,7 +235,7 @@ def test_an_isolated_voter_returns_to_the_ordinary_timeout() -> None:
     cluster = led()
     cluster[2].record_peer_gone(1)
     cluster.tick(2, MAX_GONE_TIMEOUTS * ELECTION)
-    assert len(sent_by(cluster, 2)) == 2 * MAX_GONE_TIMEOUTS * ELECTION
+    assert len(sent_by(cluster, 2)) == 2 * (1 + MAX_GONE_TIMEOUTS * ELECTION)
     cluster.tick(2, ELECTION)
     assert sent_by(cluster, 2) == []
 
