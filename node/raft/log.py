@@ -69,6 +69,11 @@ class RaftLog:
         return self.term(self.last_index)
 
     @property
+    def last_submitted(self) -> int:
+        """The index of the last entry that was submitted for writing."""
+        return self._unwritten - 1
+
+    @property
     def is_restoring(self) -> bool:
         """Whether a snapshot was installed and its base is not durable yet."""
         return self._restoring is not None

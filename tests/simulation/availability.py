@@ -279,6 +279,7 @@ def _query_status(node: SimNode) -> NodeStatus:
     )
     try:
         call.send(None)
+        call.send(None)  # a node with delayed entries yields once, and is asked before it has applied them
     except StopIteration as done:
         reply: StatusReply = done.value
         return NodeStatus(node.address, reply)

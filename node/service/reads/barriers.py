@@ -47,13 +47,17 @@ class ReadBarriers:
 
     def handle(self, request: pb.ReadBarrier, responder: Responder) -> None:
         session = responder.session
-        if request.term_only:  # the client stays idle here, because the leader sends its invalidations
+        if request.term_only:
             responder(self._report_term())
             return
         if request.witnesses and self._driver.node.can_read_with_witnesses(request.witnesses):
             self._respond(responder, self._report_term())
             return
-        if request.local or self._driver.node.can_read_with_witnesses(()):  # a sole voter needs no witness
+        if request.local:
+            is_ready = not self._driver.node.apply_batching.has_delayed_entries
+        else:
+            is_ready = self._driver.node.can_read_with_witnesses(())  # a sole voter needs no witness
+        if is_ready:
             self._respond(responder)
             return
         if self._usage.charged.items >= MAX_BARRIERS or len(session.tasks) >= MAX_BARRIERS_PER_SESSION:
@@ -67,8 +71,10 @@ class ReadBarriers:
         task.add_done_callback(lambda task: self._usage.remove(BARRIER_BYTES))
 
     async def _wait(self, responder: Responder) -> None:
+        """Respond after ReadIndex. A local barrier only needs the delayed entries, which precede this task."""
         try:
-            await self._driver.read_barrier()
+            if not responder.request.local:
+                await self._driver.read_barrier()
         except LeadershipLost as error:
             responder(failure_event(pb.NOT_LEADER, str(error)))
         except TimeoutError:
@@ -92,7 +98,8 @@ class ReadBarriers:
             message = "this site is not the primary, and may lack commits. Promote a site, or reach the primary"
             responder(failure_event(pb.BUSY, message))
             return
-        responder.session.idle_messages, responder.session.defers_invalidations = 0, False
+        responder.session.mark_active()
+        responder.session.defers_invalidations = False
         event = event or pb.Event()
         read_point = event.read_point
         read_point.last_tid = self._driver.engine.last_tid
@@ -118,7 +125,7 @@ class ReadBarriers:
         session, barriers = self._sessions[other.session]
         if session.caller != caller or not session.live or (other.needs_primary and not barriers._is_primary()):
             return b""
-        session.idle_messages = 0
+        session.mark_active()
         session.defers_invalidations = False
         last_tid = barriers._driver.engine.last_tid
         if last_tid > other.known:

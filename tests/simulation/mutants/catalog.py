@@ -31,6 +31,7 @@ from raftstorage.proto.tids import timestamp_tid
 from tests.simulation.disk import SimFiles
 from tests.simulation.mutants import (
     availability,
+    batches,
     blobs,
     clients,
     corruption,
@@ -291,6 +292,7 @@ MUTANTS: list[Mutant] = [
     answers_reads_without_the_leader,
     serves_reads_before_catching_up,
     *invalidations.INVALIDATION_MUTANTS,
+    *batches.BATCH_MUTANTS,
     skips_missed_invalidations,
     counts_a_vote_as_a_commit,
     clients.treats_a_lost_response_as_a_rejection,

@@ -28,7 +28,7 @@ def keeps_batching_after_a_catch_up() -> AbstractContextManager[object]:
 
     def respond(self: ReadBarriers, responder: Responder, event: pb.Event | None = None) -> None:
         original(self, responder, event)
-        responder.session.idle_messages = invalidations.IDLE_AFTER_MESSAGES
+        responder.session.is_idle = True
 
     return mock.patch.object(ReadBarriers, "_respond", respond)
 
@@ -36,8 +36,8 @@ def keeps_batching_after_a_catch_up() -> AbstractContextManager[object]:
 def sends_a_batch_only_after_the_next_commit() -> AbstractContextManager[object]:
     original = InvalidationLog.publish
 
-    def publish(self: InvalidationLog) -> None:
-        original(self)
+    def publish(self: InvalidationLog, *, is_delayed: bool) -> None:
+        original(self, is_delayed=is_delayed)
         if self._timer is not None:
             self._timer.cancel()
 

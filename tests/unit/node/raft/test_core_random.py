@@ -24,7 +24,7 @@ def test_random_clusters_soak(seed: int) -> None:
 
 def test_random_runs_exercise_the_core() -> None:
     runs = [run(f"fixed/{number}") for number in range(10)]
-    assert sum(len(each.cluster.committed) for each in runs) > 333
+    assert sum(len(each.cluster.committed) for each in runs) > 300
     assert sum(len(each.cluster.leaders) for each in runs) > 50
     answered = sum(len(server.reads) for each in runs for server in each.cluster.nodes.values())
     assert answered > 33

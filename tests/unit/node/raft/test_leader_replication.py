@@ -415,3 +415,17 @@ def test_repeated_probes_do_not_repeat_a_large_entry() -> None:
     assert copies == 1
     cluster.settle()
     assert cluster[1].commit_index == index
+
+
+@pytest.mark.parametrize("has_acknowledged", [False, True])
+def test_only_a_follower_without_progress_is_asked_for_lost_entries(has_acknowledged: bool) -> None:
+    cluster = replicated()
+    cluster.propose(1, b"first")
+    cluster.tick(1)
+    cluster.drop(lambda message: message.type is not APPEND or not has_acknowledged)
+    cluster.settle()
+    cluster.propose(1, b"second")
+    cluster.drop()
+    deliver_message(cluster, MessageType.HEARTBEAT_REPLY, 2, 1, to=1)
+    cluster.pump(1)
+    assert bool(appends(cluster, 2)) is not has_acknowledged

@@ -25,10 +25,10 @@ def test_missed_entries_are_sent_over_many_loop_iterations(tmp_path: Path) -> No
             outputs = 0
             take_output, deliver = leader._core.take_output, cluster.network.carry
 
-            def next_output(apply: bool) -> Output:
+            def next_output(apply: bool, hold_entries: bool) -> Output:
                 nonlocal outputs
                 outputs += 1
-                return take_output(apply=apply)
+                return take_output(apply, hold_entries)
 
             def carry(message: Message) -> None:
                 sent[outputs] += len(message.entries) if message.to_node == follower.node_id else 0

@@ -90,6 +90,33 @@ def test_a_clients_own_invalidation_is_sent_with_the_next_change(
     test()
 
 
+def test_no_invalidation_is_sent_between_the_commits_of_a_clients_threads(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The second request leaves before the first response arrives, so its `known` is outdated."""
+    monkeypatch.setattr(invalidations, "BATCH_SECONDS", 3600.0)
+
+    @run
+    async def test() -> None:
+        async with world() as env:
+            client, other = env.connect(), env.connect()
+            await other.hello()
+            with closing(await connect(env, (await client.hello()).welcome.session)) as stream:
+                first = (await other.commit(1, 9)).committed.tid
+                assert await next_invalidations(client) == [first]
+                tids = []
+                for number in (1, 2):
+                    body = pb.Transaction(records=[pb.NewRecord(oid=oid(number), base_serial=ROOT)])
+                    commit = pb.Commit(
+                        transaction_id=b"own%d" % number * 4, transaction=body.SerializeToString(), known=first
+                    )
+                    committed = (await ask(stream, commit=commit)).committed
+                    assert not committed.invalidations
+                    tids.append(committed.tid)
+                tids.append((await other.commit(2, 8)).committed.tid)
+                assert await next_invalidations(client) == tids
+
+    test()
+
+
 def test_a_barrier_on_a_direct_stream_flushes_delayed_invalidations(monkeypatch: pytest.MonkeyPatch) -> None:
     """This happens when Ctrl-C makes the client miss the response to a commit."""
     monkeypatch.setattr(invalidations, "BATCH_SECONDS", 3600.0)
