@@ -1,4 +1,4 @@
-"""Checks that a leader holds new entries back, and a follower delays committed entries, only briefly."""
+"""Checks that the work which commits share is postponed only briefly: groups, probes and batches."""
 
 from __future__ import annotations
 
@@ -6,7 +6,8 @@ import asyncio
 from collections import Counter
 from collections.abc import Callable
 
-from raftstorage.node.raft.types import Role
+from raftstorage.node.raft.tracker import PeerProgress, ProgressState
+from raftstorage.node.raft.types import Message, MessageType, Role
 from raftstorage.node.replica.driver import Driver
 
 from tests.simulation.delivery_invariants import MAX_DELAY_SECONDS
@@ -23,7 +24,36 @@ class BatchMonitor:
         self._delayed_index = self._overdue_index = 0
         batching = driver.apply_batching
         self._should_delay, batching.should_delay = batching.should_delay, self.should_delay
-        driver.on_tick.append(self._check_held_entries)
+        self._step, self._core.step = self._core.step, self.step
+        # By node: its progress, its match index, and the ticks for which it has lacked entries at that index.
+        self._stalls: dict[int, tuple[PeerProgress, int, int]] = {}
+        driver.on_tick += [self._check_held_entries, self._count_stalls]
+
+    def _list_peers(self) -> dict[int, PeerProgress]:
+        return self._core.peers | {node: each.peer for node, each in self._core.removed_peers.items()}
+
+    def _measure_stall(self, node: int, peer: PeerProgress) -> int:
+        known, match, ticks = self._stalls.get(node, (None, 0, 0))
+        return ticks if known is peer and match == peer.match and peer.state is ProgressState.REPLICATE else 0
+
+    def _count_stalls(self, now: float) -> None:
+        self._stalls = {
+            node: (peer, peer.match, self._measure_stall(node, peer) + 1)
+            for node, peer in self._list_peers().items()
+            if peer.match < self._core.last_index
+        }
+
+    def step(self, message: Message) -> None:
+        """Check that a leader asks a peer whose entries may be lost. Later entries would usually hide a miss."""
+        core, node = self._core, message.from_node
+        queued = len(core.outbox._send)
+        self._step(message)
+        if message.type is not MessageType.HEARTBEAT_REPLY or message.term != core.term:
+            return
+        peer = self._list_peers().get(node)
+        is_asked = any(each.to_node == node for each in core.outbox._send[queued:])
+        if peer is not None and peer.next > core.log.base and self._measure_stall(node, peer) and not is_asked:
+            self._report(f"does not ask node {node} whether it has lost entries")
 
     def _check_held_entries(self, now: float) -> None:
         core = self._core

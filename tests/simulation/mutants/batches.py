@@ -27,6 +27,15 @@ def never_asks_for_lost_entries() -> AbstractContextManager[object]:
     return mock.patch.object(leader, "_may_have_lost_entries", lambda core, node, peer: False)
 
 
+def never_asks_a_removed_node_for_lost_entries() -> AbstractContextManager[object]:
+    may_have_lost = leader._may_have_lost_entries
+    return mock.patch.object(
+        leader,
+        "_may_have_lost_entries",
+        lambda core, node, peer: node in core.peers and may_have_lost(core, node, peer),
+    )
+
+
 def delays_applying_for_active_clients() -> AbstractContextManager[object]:
     return mock.patch.object(SharedResources, "_has_active_clients", lambda self: False)
 
@@ -45,6 +54,7 @@ BATCH_MUTANTS = [
     holds_entries_across_a_tick,
     never_releases_a_small_group,
     never_asks_for_lost_entries,
+    never_asks_a_removed_node_for_lost_entries,
     delays_applying_for_active_clients,
     delays_applying_until_a_batch_is_full,
     delays_an_invalidation_twice,

@@ -426,6 +426,5 @@ def test_only_a_follower_without_progress_is_asked_for_lost_entries(has_acknowle
     cluster.settle()
     cluster.propose(1, b"second")
     cluster.drop()
-    deliver_message(cluster, MessageType.HEARTBEAT_REPLY, 2, 1, to=1)
-    cluster.pump(1)
-    assert bool(appends(cluster, 2)) is not has_acknowledged
+    sent = deliver_message(cluster, MessageType.HEARTBEAT_REPLY, 2, 1)
+    assert any(each.type is APPEND for each in sent) is not has_acknowledged
