@@ -5,6 +5,10 @@ from __future__ import annotations
 import threading
 from contextlib import suppress
 
+#: Threads that wait for the same event are woken this many at a time. A thread that waits for the GIL wakes up 200
+#: times per second, so waking all would make the cost of a commit grow with the number of threads.
+MAX_WOKEN_THREADS = 4
+
 
 class Wakeup:
     """An auto-resetting event for one waiting thread.

@@ -11,10 +11,12 @@ from __future__ import annotations
 
 import math
 import time
+from collections import deque
 from collections.abc import Callable
+from contextlib import suppress
 from itertools import count
 
-from raftstorage.client.cluster.wakeup import Wakeup
+from raftstorage.client.cluster.wakeup import MAX_WOKEN_THREADS, Wakeup
 from raftstorage.proto.util.round_trips import RoundTripFloor
 
 #: The longest wait for an overdue barrier, which may be lost, or belong to the code that a signal has interrupted.
@@ -24,25 +26,36 @@ MAX_SHARED_WAIT_SECONDS = 0.5
 
 
 class _Barrier:
-    """One request, and the threads that wait for its end."""
+    """One request, and the threads that wait for its end. Each thread that was woken wakes one more."""
 
     def __init__(self) -> None:
         self.sent_at = math.inf
         self.tid: bytes | None = None  # set once the barrier has ended
         self.successor: _Barrier | None = None
         self.arrivals = count()  # of the threads that share this barrier; the first thread sends it
-        self._waiters: list[Wakeup] = []
+        self._waiters: deque[Wakeup] = deque()
 
     def wait(self, timeout: float) -> None:
         waiter = Wakeup()
-        self._waiters.append(waiter)
-        if self.tid is None:
-            waiter.wait(timeout)
+        try:
+            self._waiters.append(waiter)
+            if self.tid is None:
+                waiter.wait(timeout)
+        finally:
+            with suppress(ValueError):  # it was woken
+                self._waiters.remove(waiter)
+            if self.tid is not None:
+                self._wake(1)
 
     def end(self, tid: bytes) -> None:
         self.tid = tid
-        for waiter in self._waiters:
-            waiter.set()
+        if self._waiters:
+            self._wake(MAX_WOKEN_THREADS)
+
+    def _wake(self, count: int) -> None:
+        with suppress(IndexError):
+            for _ in range(count):
+                self._waiters.popleft().set()
 
 
 class SharedBarrier:

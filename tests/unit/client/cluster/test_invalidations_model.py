@@ -31,6 +31,7 @@ MUTANTS = {
     "received is enough": ("commit.previous <= self.last", "commit.previous <= self.latest"),
     "response with a gap": ("commit.included[0][0] <= self.last", "True"),
     "no wake-up after a delivery": ("if self._waiters and self.last != before:", "if False:"),
+    "wakes only the first thread": ("if not is_released:", "if True:"),
     "announces a discarded commit": ("and commit.tid > self._common", "and False"),
     "a rollback keeps the begun tid": ("self._begun = tid\n            self.on_rollback", "self.on_rollback"),
 }
@@ -123,12 +124,18 @@ class Run:
         instance, cache = self.adapter.new_instance(), {}
         for number in range(COMMITS + 1):
             self.scheduler.pause()
+            self.wait_for_barrier()
             timeline = self.begin(instance, cache)
             if number < commits and timeline is not None:
                 self.commit(instance, cache, timeline)
         self.running_writers -= bool(commits)
         self.scheduler.wait(self.is_quiet)
         assert self.begin(instance, cache) is not None
+
+    def wait_for_barrier(self):
+        """Wait for the leader's latest tid. A rollback could discard it, and these waits have no timeout."""
+        if not self.has_rollback and self.rng.random() < 0.5:
+            self.queue.wait_for(self.timelines[0][-1][0], 1e9)
 
     def is_quiet(self):
         rollbacks = {self.queue.rollback_count, self.queue.accepted_rollback_count}

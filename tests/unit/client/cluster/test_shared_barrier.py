@@ -24,6 +24,8 @@ MUTANTS = {
     "reuses a finished barrier": ("latest):\n            return", "latest):\n            return latest.tid or"),
     "a shared barrier stays open": ("self._latest = barrier", "self._latest = after or barrier"),
     "waits for a barrier that has ended": ("if self.tid is None:", "if True:"),
+    "wakes no further thread": ("self._wake(1)", "pass"),
+    "wakes a thread that has left": ("self._waiters.remove(waiter)", "pass"),
 }
 
 
@@ -37,6 +39,7 @@ class Run:
         self.has_interrupts = self.rng.random() < 0.5
         self.now = self.last_tid = self.timeouts = 0
         module.time = SimpleNamespace(monotonic=lambda: self.now)
+        module.MAX_WOKEN_THREADS = self.rng.choice([1, 2])
         module.Wakeup = self.create_wakeup
         self.barrier = module.SharedBarrier(self.query, lambda: self.last_tid // 15)
 

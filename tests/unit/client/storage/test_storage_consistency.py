@@ -69,10 +69,12 @@ def test_concurrent_threads_share_one_query() -> None:
         thread.start()
     for _ in threads:
         arrived.acquire()
-    for callback in callbacks:
-        callback()
+    while callbacks:
+        callbacks.pop()()
     assert len(requests) == 1
     requests[0].set_result((pb.Event(read_point=pb.ReadPoint(last_tid=b"t" * 8)), "a"))
+    while callbacks:
+        callbacks.pop()()
     for thread in threads:
         thread.join()
     assert found == [b"t" * 8] * 5
