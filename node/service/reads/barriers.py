@@ -45,20 +45,23 @@ class ReadBarriers:
         self._driver = driver
         self._usage = Share(budget)
 
+    def try_respond(self, session: ClientSession, request: pb.ReadBarrier) -> pb.Event | None:
+        """Return the response to a valid request, or None if the request has to wait."""
+        node = self._driver.node
+        if request.term_only:
+            return self._report_term()
+        if request.witnesses and node.can_read_with_witnesses(request.witnesses):
+            return self._report_last_tid(session, request, self._report_term())
+        if request.local:
+            is_ready = not node.apply_batching.has_delayed_entries
+        else:
+            is_ready = node.can_read_with_witnesses(())  # a sole voter needs no witness
+        return self._report_last_tid(session, request, pb.Event()) if is_ready else None
+
     def handle(self, request: pb.ReadBarrier, responder: Responder) -> None:
         session = responder.session
-        if request.term_only:
-            responder(self._report_term())
-            return
-        if request.witnesses and self._driver.node.can_read_with_witnesses(request.witnesses):
-            self._respond(responder, self._report_term())
-            return
-        if request.local:
-            is_ready = not self._driver.node.apply_batching.has_delayed_entries
-        else:
-            is_ready = self._driver.node.can_read_with_witnesses(())  # a sole voter needs no witness
-        if is_ready:
-            self._respond(responder)
+        if (event := self.try_respond(session, request)) is not None:
+            responder(event)
             return
         if self._usage.charged.items >= MAX_BARRIERS or len(session.tasks) >= MAX_BARRIERS_PER_SESSION:
             counts = f"{len(session.tasks)} in this session, {self._usage.items} in total"
@@ -83,7 +86,7 @@ class ReadBarriers:
             log.exception("a read barrier failed")
             responder(failure_event(pb.INTERNAL, "internal error while handling this request; see the node's log"))
         else:
-            self._respond(responder)
+            responder(self._report_last_tid(responder.session, responder.request, pb.Event()))
 
     def _report_term(self) -> pb.Event:
         """Return a ReadPoint with this node's term and leader, and its timeline: terms repeat after a rollback."""
@@ -92,27 +95,25 @@ class ReadBarriers:
         leader.term, leader.node_id, leader.history = node.term, node.leader, node.committed_membership.history
         return event
 
-    def _respond(self, responder: Responder, event: pb.Event | None = None) -> None:
-        """Respond with this node's last tid. The client then expects its invalidations without delay."""
-        if responder.request.needs_primary and not self._is_primary():
+    def _report_last_tid(self, session: ClientSession, request: pb.ReadBarrier, event: pb.Event) -> pb.Event:
+        """Return `event` with this node's last tid. The client then expects its invalidations without delay."""
+        if request.needs_primary and not self._is_primary():
             message = "this site is not the primary, and may lack commits. Promote a site, or reach the primary"
-            responder(failure_event(pb.BUSY, message))
-            return
-        responder.session.mark_active()
-        responder.session.defers_invalidations = False
-        event = event or pb.Event()
+            return failure_event(pb.BUSY, message)
+        session.mark_active()
+        session.defers_invalidations = False
         read_point = event.read_point
         read_point.last_tid = self._driver.engine.last_tid
-        if responder.request.with_position:
+        if request.with_position:
             read_point.position.CopyFrom(self._driver.engine.epochs.position.to_message())
             read_point.filled_to = self._driver.engine.filled_tid
-        if responder.request.all_databases:
+        if request.all_databases:
             databases = self._driver.databases
-            for row in readable_rows(databases.catalog, responder.session.caller):
+            for row in readable_rows(databases.catalog, session.caller):
                 read_point.databases[row.name] = databases.engines[row.number].last_tid
-        for other in responder.request.others:
-            read_point.other_tids.append(self._cover(other, responder.session.caller))
-        responder(event)
+        for other in request.others:
+            read_point.other_tids.append(self._cover(other, session.caller))
+        return event
 
     def _is_primary(self) -> bool:
         role = self._driver.engine.site_role

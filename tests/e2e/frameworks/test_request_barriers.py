@@ -19,8 +19,8 @@ pytestmark = [pytest.mark.integration, pytest.mark.nodes(count=1)]
 @pytest.fixture
 def count_barriers(shared_nodes, monkeypatch):
     """A function that returns the barriers of a request. The minimum omits a client's occasional catching up."""
-    respond, received = ReadBarriers._respond, []
-    monkeypatch.setattr(ReadBarriers, "_respond", lambda *arguments: (received.append(1), respond(*arguments)))
+    respond, received = ReadBarriers._report_last_tid, []
+    monkeypatch.setattr(ReadBarriers, "_report_last_tid", lambda *args: received.append(1) or respond(*args))
 
     def count_once(request):
         received.clear()

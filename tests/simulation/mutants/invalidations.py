@@ -8,7 +8,6 @@ from unittest import mock
 from raftstorage.node.service import invalidations
 from raftstorage.node.service.invalidations import InvalidationLog
 from raftstorage.node.service.reads.barriers import ReadBarriers
-from raftstorage.node.service.responses import Responder
 from raftstorage.node.service.session import ClientSession, LargeInvalidation
 from raftstorage.proto import storage_pb2 as pb
 
@@ -24,13 +23,14 @@ def batches_without_a_notice() -> AbstractContextManager[object]:
 
 def keeps_batching_after_a_catch_up() -> AbstractContextManager[object]:
     """Respond to a read barrier, but continue to treat its client as idle."""
-    original = ReadBarriers._respond
+    original = ReadBarriers._report_last_tid
 
-    def respond(self: ReadBarriers, responder: Responder, event: pb.Event | None = None) -> None:
-        original(self, responder, event)
-        responder.session.is_idle = True
+    def report(self: ReadBarriers, session: ClientSession, request: pb.ReadBarrier, event: pb.Event) -> pb.Event:
+        response = original(self, session, request, event)
+        session.is_idle = True
+        return response
 
-    return mock.patch.object(ReadBarriers, "_respond", respond)
+    return mock.patch.object(ReadBarriers, "_report_last_tid", report)
 
 
 def sends_a_batch_only_after_the_next_commit() -> AbstractContextManager[object]:

@@ -75,25 +75,25 @@ def locks_a_participant_on_arrival() -> AbstractContextManager[object]:
 
 def reads_the_last_tids_in_two_steps() -> AbstractContextManager[object]:
     """Read the last tid of the default database a little earlier than those of the other databases."""
-    original = ReadBarriers._respond
+    original = ReadBarriers._report_last_tid
+    handle = ReadBarriers.handle
 
-    class Responder:
-        def __init__(self, responder: Any, earlier_tid: bytes) -> None:
-            self.session, self.request = responder.session, responder.request
-            self._responder, self._earlier_tid = responder, earlier_tid
+    def handle_in_two_steps(self: ReadBarriers, request: pb.ReadBarrier, responder: Any) -> None:
+        def finish(earlier: pb.Event) -> None:
+            event = original(self, responder.session, request, pb.Event())
+            event.read_point.databases[DEFAULT_DATABASE] = earlier.read_point.databases[DEFAULT_DATABASE]
+            responder(event)
 
-        def __call__(self, event: pb.Event) -> None:
-            event.read_point.databases[DEFAULT_DATABASE] = self._earlier_tid
-            self._responder(event)
+        def begin(event: pb.Event) -> None:
+            if event.HasField("read_point"):
+                asyncio.get_running_loop().call_later(0.01, finish, event)
+            else:
+                responder(event)
 
-    def respond(self: ReadBarriers, responder: Any, event: Any = None) -> None:
-        if responder.request.all_databases:
-            later: Any = Responder(responder, self._driver.databases.default.last_tid)
-            asyncio.get_running_loop().call_later(0.01, original, self, later)
-        else:
-            original(self, responder, event)
+        begin.session, begin.request = responder.session, request
+        handle(self, request, begin if request.all_databases else responder)
 
-    return mock.patch.object(ReadBarriers, "_respond", respond)
+    return mock.patch.object(ReadBarriers, "handle", handle_in_two_steps)
 
 
 JOINT_MUTANTS = [

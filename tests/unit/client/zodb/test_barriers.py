@@ -67,9 +67,11 @@ def write(db, value):
 @pytest.fixture
 def site(shared_nodes, tmp_path, monkeypatch):
     """It ends before `tmp_path`, in which a test may start further nodes."""
-    respond = ReadBarriers._respond
+    respond = ReadBarriers._report_last_tid
     with Site(shared_nodes) as site:
-        monkeypatch.setattr(ReadBarriers, "_respond", lambda *args: (site.barriers.append(1), respond(*args)))
+        monkeypatch.setattr(
+            ReadBarriers, "_report_last_tid", lambda *a: site.barriers.append(1) or respond(*a)
+        )
         yield site
 
 
