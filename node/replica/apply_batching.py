@@ -27,15 +27,16 @@ class ApplyBatching:
     Attributes:
         has_active_clients: Returns whether any client expects its invalidations without delay.
         has_delayed_entries: True until the listeners have been notified of every entry that was delayed.
+        delayed_index: The latest entry that was delayed.
     """
 
     def __init__(self, core: RaftCore, schedule_output: Callable[[], None]) -> None:
         self.has_active_clients: Callable[[], bool] = lambda: True
         self.has_delayed_entries = False
+        self.delayed_index = 0
         self._core = core
         self._schedule_output = schedule_output
         self._timer: asyncio.TimerHandle | None = None  # set during an interval
-        self._delayed_index = 0  # the latest entry that was delayed
         self._due_index = 0  # the end of the latest batch, which may take several time slices
 
     def should_delay(self, applied_index: int) -> bool:
@@ -46,13 +47,13 @@ class ApplyBatching:
         if commit_index - applied_index >= MAX_DELAYED_ENTRIES or not self._is_idle_follower():
             self._due_index = commit_index
             return False
-        self._delayed_index = commit_index
+        self.delayed_index = commit_index
         self.has_delayed_entries = True
         return True
 
     def record_applied(self, applied_index: int) -> None:
         """Record that the driver has applied entries, and notified its listeners."""
-        self.has_delayed_entries = applied_index < self._delayed_index
+        self.has_delayed_entries = applied_index < self.delayed_index
         if self._timer is None and self._is_idle_follower():
             self._timer = asyncio.get_running_loop().call_later(BATCH_SECONDS, self.end_interval)
 
@@ -65,7 +66,7 @@ class ApplyBatching:
             self._timer.cancel()
             self._timer = None
         if self.has_delayed_entries:
-            self._due_index = self._delayed_index
+            self._due_index = self.delayed_index
             self._schedule_output()
 
     def _is_idle_follower(self) -> bool:

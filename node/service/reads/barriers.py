@@ -74,9 +74,11 @@ class ReadBarriers:
         task.add_done_callback(lambda task: self._usage.remove(BARRIER_BYTES))
 
     async def _wait(self, responder: Responder) -> None:
-        """Respond after ReadIndex. A local barrier only needs the delayed entries, which precede this task."""
+        """Respond after ReadIndex. A local barrier only waits for the entries that this node has delayed."""
         try:
-            if not responder.request.local:
+            if responder.request.local:
+                await self._driver.node.apply_delayed_entries()
+            else:
                 await self._driver.read_barrier()
         except LeadershipLost as error:
             responder(failure_event(pb.NOT_LEADER, str(error)))

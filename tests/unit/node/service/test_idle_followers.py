@@ -8,7 +8,8 @@ import pytest
 import ZODB
 from raftstorage.client import ClientStorage
 from raftstorage.client.routing.retry import Call
-from raftstorage.node.replica import apply_batching
+from raftstorage.node.engine import time_budget
+from raftstorage.node.replica import apply_batching, driver
 from raftstorage.node.service import invalidations
 from raftstorage.ops.admin.polling import ClusterPoller
 from raftstorage.proto import storage_pb2 as pb
@@ -115,3 +116,23 @@ def test_whoever_needs_the_delayed_entries_gets_them(site):
     ):
         site.commit_until_delayed()
         assert need(site), need.__name__
+
+
+def test_a_catch_up_waits_for_a_batch_that_takes_several_time_slices(site, monkeypatch):
+    monkeypatch.setattr(driver, "MAX_BATCH_WAIT_SECONDS", 30.0)
+    site.commit_until_delayed()
+    for _ in range(5):
+        site.commit()
+    monkeypatch.setattr(time_budget, "SLICE_SECONDS", 0.0)  # one entry per slice
+    assert catch_up(site)
+
+
+def test_a_catch_up_is_answered_although_the_batch_cannot_be_applied(site):
+    site.commit_until_delayed()
+    pause = site.follower.pause_applying()
+    site.nodes.call(pause.__enter__)
+    try:
+        point = site.ask("read_barrier", pb.ReadBarrier(local=True)).read_point
+    finally:
+        site.nodes.call(lambda: pause.__exit__(None, None, None))
+    assert Z64 < point.last_tid < site.tid
