@@ -82,7 +82,9 @@ class SharedBarrier:
         if next(shared.arrivals) == 0:
             return self._send(shared, after=latest)
         shared.wait(MAX_SHARED_WAIT_SECONDS)
-        return self._send(_Barrier()) if shared.tid is None else shared.tid
+        if shared.tid is None or shared.sent_at == math.inf:  # its sender is late, or was interrupted
+            return self._send(_Barrier())
+        return shared.tid
 
     def _is_overdue(self, barrier: _Barrier) -> bool:
         elapsed = time.monotonic() - barrier.sent_at

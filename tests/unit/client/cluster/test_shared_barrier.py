@@ -10,6 +10,7 @@ import subprocess
 import sys
 from collections import Counter
 from contextlib import closing
+from itertools import count
 from types import SimpleNamespace
 
 import pytest
@@ -145,6 +146,23 @@ def test_a_thread_waits_only_behind_a_barrier_that_is_overdue_on_its_path(monkey
     state.path, state.interruption = path, elapsed
     assert barrier.fetch() == p64(1)
     assert bool(state.waits) is waits
+
+
+def test_an_abandoned_successor_is_not_shared(monkeypatch):
+    """One interrupt keeps a barrier from ending, and another stops the thread that waits to send its successor."""
+
+    def interrupt(*_):
+        raise Interrupt
+
+    clock = count()
+    monkeypatch.setattr(shared_barrier, "time", SimpleNamespace(monotonic=lambda: next(clock) ** 2))
+    barrier = shared_barrier.SharedBarrier(lambda: p64(1), lambda: None)
+    barrier.fetch()
+    for owner, name in ((shared_barrier._Barrier, "end"), (shared_barrier.Wakeup, "wait")):
+        with monkeypatch.context() as patch, pytest.raises(Interrupt):
+            patch.setattr(owner, name, interrupt)
+            barrier.fetch()
+    assert barrier.fetch() == p64(1)
 
 
 GREENLETS = """
