@@ -69,9 +69,7 @@ def site(shared_nodes, tmp_path, monkeypatch):
     """It ends before `tmp_path`, in which a test may start further nodes."""
     respond = ReadBarriers._report_last_tid
     with Site(shared_nodes) as site:
-        monkeypatch.setattr(
-            ReadBarriers, "_report_last_tid", lambda *a: site.barriers.append(1) or respond(*a)
-        )
+        monkeypatch.setattr(ReadBarriers, "_report_last_tid", lambda *a: site.barriers.append(1) or respond(*a))
         yield site
 
 
