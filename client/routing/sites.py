@@ -5,7 +5,6 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from raftstorage.proto import storage_pb2 as pb
-from raftstorage.proto.site_role import SiteRole
 
 
 class Site(NamedTuple):
@@ -15,13 +14,13 @@ class Site(NamedTuple):
     leader: pb.Leader
 
     @property
-    def role(self) -> SiteRole:
-        return self.leader.standing  # the protocol's name for the site role
+    def role(self) -> pb.SiteRole:
+        return self.leader.site_role
 
     @property
     def has_role(self) -> bool:
         """Whether the node reported a site role: the cluster has another site, or took part in a takeover."""
-        return self.leader.HasField("standing")
+        return self.leader.HasField("site_role")
 
     @property
     def lineage(self) -> pb.Lineage:
@@ -45,11 +44,11 @@ class Site(NamedTuple):
     @property
     def generation(self) -> int:
         """The promotion time of the primary site whose transactions this site has. 0 for the first primary."""
-        return self.lineage.other if self.role.following else self.lineage.promoted
+        return self.lineage.other_promoted_at if self.role.replication_id else self.lineage.promoted_at
 
     @property
     def accepts_writes(self) -> bool:
-        return not (self.role.following or self.role.stopped)
+        return not (self.role.replication_id or self.role.is_fenced)
 
     def newer_of(self, reported: Site) -> Site:
         """Return `reported`, unless it describes this same cluster and comes from a lagging node."""
@@ -63,7 +62,11 @@ class Site(NamedTuple):
         promotion. A node that is joining or lagging knows only a subset of the timelines, and sets compare by
         inclusion.
         """
-        return max(self.lineage.promoted, self.lineage.other), not self.accepts_writes, self.timeline_ids
+        return (
+            max(self.lineage.promoted_at, self.lineage.other_promoted_at),
+            not self.accepts_writes,
+            self.timeline_ids,
+        )
 
 
 def is_successor(theirs: Site, mine: Site | None) -> bool:
@@ -75,17 +78,17 @@ def is_successor(theirs: Site, mine: Site | None) -> bool:
     if not theirs.accepts_writes:
         return False
     if mine is None:
-        return theirs.lineage.promoted > 0
+        return theirs.lineage.promoted_at > 0
     if theirs.cluster_id == mine.cluster_id or not theirs.names & mine.names:
         return False
-    if mine.role.following:
-        return theirs.lineage.promoted >= mine.lineage.other
-    return theirs.lineage.promoted > mine.lineage.promoted
+    if mine.role.replication_id:
+        return theirs.lineage.promoted_at >= mine.lineage.other_promoted_at
+    return theirs.lineage.promoted_at > mine.lineage.promoted_at
 
 
 def is_unrelated(theirs: Site, mine: Site) -> bool:
     """Return whether the two sites are known to hold different databases."""
-    is_known = bool(mine.lineage.origin if mine.role.following else mine.names)
+    is_known = bool(mine.lineage.origin if mine.role.replication_id else mine.names)
     return is_known and bool(theirs.names) and not theirs.names & mine.names
 
 
@@ -94,6 +97,6 @@ def preserves_history(theirs: Site, mine: Site) -> bool:
 
     `theirs` must be a successor of `mine` (see `is_successor`).
     """
-    if mine.role.following and theirs.lineage.promoted == mine.lineage.other:
+    if mine.role.replication_id and theirs.lineage.promoted_at == mine.lineage.other_promoted_at:
         return True
-    return theirs.lineage.whole and theirs.lineage.other == mine.generation
+    return theirs.lineage.is_lossless and theirs.lineage.other_promoted_at == mine.generation

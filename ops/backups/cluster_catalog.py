@@ -10,7 +10,7 @@ from raftstorage.client.cluster import Cluster
 from raftstorage.client.cluster.catalog import Catalog, CatalogRefused, list_all_databases
 from raftstorage.client.errors import AccessDenied, NoSuchDatabase
 from raftstorage.proto import admin_pb2 as pb
-from raftstorage.proto.site_role import has_unfenced_source
+from raftstorage.proto.sites import has_unfenced_source
 from raftstorage.proto.transport.channels import CommandAccess
 
 
@@ -28,7 +28,7 @@ class _RoleCheck(Catalog):
 
 def is_following(status: pb.DatabaseStatus) -> bool:
     """Return whether a database replicates from another site."""
-    return status.HasField("followed") and not (status.followed.stopped or has_unfenced_source(status.followed))
+    return status.HasField("followed") and not (status.followed.is_fenced or has_unfenced_source(status.followed))
 
 
 def list_whole_cluster(

@@ -235,7 +235,7 @@ class TwoSites:
             arguments = ["follow", self._primary.addresses, "--cluster", cluster.addresses]
             program = self._replicator.enter_context(_spawn_cli(arguments, stdout=file, stderr=file))
         self._replicator.callback(program.kill)
-        while cluster.status(cluster.wait_ready()).followed.complete < begun:
+        while cluster.status(cluster.wait_ready()).followed.caught_up_at < begun:
             if program.poll() is not None or time.time() > begun + RECOVERY_TIMEOUT_SECONDS:
                 last = "".join(log.read_text(errors="replace").splitlines()[-1:])
                 raise CommandError(f"{self._names[cluster]} did not catch up with the primary site: {last}")
@@ -253,4 +253,4 @@ def _last_common_tid(promoted: LocalCluster) -> bytes:
     from raftstorage.ops.connect.storages import ClusterConnections
 
     with ClusterConnections("raftstorage drill", RECOVERY_TIMEOUT_SECONDS, RECOVERY_TIMEOUT_SECONDS) as clusters:
-        return get_site_role(clusters.open_cluster(promoted.addresses)).common
+        return get_site_role(clusters.open_cluster(promoted.addresses)).common_tid

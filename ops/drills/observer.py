@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from raftstorage.node.diagnostics.status import NodeStatus, can_commit, has_quorum, leader_of, list_replies
 from raftstorage.ops.drills.checker import Ack
 from raftstorage.ops.drills.results import Event, FaultRecord
-from raftstorage.proto.site_role import has_unfenced_source
+from raftstorage.proto.sites import has_unfenced_source
 
 #: A writer that has waited this long for a commit counts as paused.
 MIN_PAUSE_SECONDS = 1.0

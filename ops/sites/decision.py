@@ -9,7 +9,7 @@ from raftstorage.client.errors import ClientDisconnected, ClusterError
 from raftstorage.ops.sites.fencing import NotPrimary
 from raftstorage.ops.sites.promote import CatchUpFailed, SourceFilling, SwitchoverSuperseded
 from raftstorage.ops.sites.replicator import SwitchRefused
-from raftstorage.proto.site_role import SiteRole
+from raftstorage.proto.storage_pb2 import SiteRole
 from raftstorage.proto.tids import Z64
 
 
@@ -43,8 +43,8 @@ def decide_promotion(
     failure: ClusterError,
     role: SiteRole,
     state: FillState,
-    following: bytes,
-    takeover: bytes,
+    replication_id: bytes,
+    takeover_id: bytes,
     *,
     force: bool,
     gone: bool,
@@ -55,22 +55,26 @@ def decide_promotion(
         failure: The error. Only its class counts.
         role: The site role of the cluster to promote, read after the failure.
         state: The state of its database, read after the failure.
-        following: The replication id that the switchover used.
-        takeover: The id of the switchover.
+        replication_id: The replication id that the switchover used.
+        takeover_id: The id of the switchover.
         force: The operator accepts that two sites may accept writes.
         gone: The operator declares that the primary site will never run again.
     """
     if isinstance(failure, CatchUpFailed):
         return Decision.NOT_DRAINED
-    if isinstance(failure, SwitchoverSuperseded) or role.stopped or role.following not in (b"", following):
+    if (
+        isinstance(failure, SwitchoverSuperseded)
+        or role.is_fenced
+        or role.replication_id not in (b"", replication_id)
+    ):
         return Decision.SUPERSEDED
-    if not role.following:
-        return Decision.PROMOTED if role.takeover == takeover else Decision.PROMOTED_BY_OTHER
+    if not role.replication_id:
+        return Decision.PROMOTED if role.takeover_id == takeover_id else Decision.PROMOTED_BY_OTHER
     if not force and isinstance(failure, SwitchRefused | NotPrimary):
         return Decision.NOT_PRIMARY if isinstance(failure, NotPrimary) else Decision.SWITCH_REFUSED
     if state.is_filling or isinstance(failure, SourceFilling):
         return Decision.FILLING
-    if state.position.last_tid == Z64 and not (gone or role.complete):
+    if state.position.last_tid == Z64 and not (gone or role.caught_up_at):
         return Decision.EMPTY
     if not force:
         return Decision.UNCONFIRMED

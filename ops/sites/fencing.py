@@ -18,7 +18,6 @@ from raftstorage.client.errors import ClusterError
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.addresses import join_database
 from raftstorage.proto.databases import is_default_name
-from raftstorage.proto.site_role import SiteRole
 from raftstorage.proto.sites import is_backup
 
 #: The prefix of a fence id that identifies the successor cluster. Older releases use 16 random bytes as the id.
@@ -32,48 +31,50 @@ class NotPrimary(SiteRoleRefused):
     `next_site` is the site that it replicates from or was fenced for. `is_trusted` is False if a tenant chose it.
     """
 
-    def __init__(self, address: str, role: SiteRole) -> None:
-        relation = "was fenced for" if role.stopped else "replicates from"
+    def __init__(self, address: str, role: pb.SiteRole) -> None:
+        relation = "was fenced for" if role.is_fenced else "replicates from"
         super().__init__(f"{address} {relation} {role.site}")
         self.next_site = role.site
         self.is_trusted = not role.tenant
 
 
-def describe_distrust(cluster: Cluster, role: SiteRole) -> str:
+def describe_distrust(cluster: Cluster, role: pb.SiteRole) -> str:
     """Return why a command must not open `role.site` unless the operator names it, or "" if it may.
 
     Any writer of a database can store a location, and the command would open it with the operator's credentials.
     """
     if role.tenant:
         return f"it was stored by {role.tenant!r}, whose roles are limited to single databases"
-    if role.following and not role.history and not is_default_name(cluster.limits.database):
+    if role.replication_id and not role.history and not is_default_name(cluster.limits.database):
         return "nothing was ever replicated from it"
     return ""
 
 
-def require_switchover_source(site: Cluster, target: Cluster, address: str) -> SiteRole:
+def require_switchover_source(site: Cluster, target: Cluster, address: str) -> pb.SiteRole:
     """Return the role of `site`. Raise NotPrimary unless it accepts writes or has an unused fence for `target`."""
     role = get_site_role(site)
-    if role.following:
+    if role.replication_id:
         raise NotPrimary(address, role)
-    if role.stopped:
-        is_used = get_site_role(target).lineage.promoted > role.lineage.promoted
+    if role.is_fenced:
+        is_used = get_site_role(target).lineage.promoted_at > role.lineage.promoted_at
         if is_used or not is_fenced_for(role, target):
             raise NotPrimary(address, role)
     return role
 
 
-def fence_after_failover(old: Cluster, new: Cluster, role: SiteRole) -> None:
+def fence_after_failover(old: Cluster, new: Cluster, role: pb.SiteRole) -> None:
     """Fence `old` for `new`, which was promoted by force and has the given `role`."""
-    stop = pb.Stop(takeover=fence_id(new, role.takeover), site=addresses_of(new), common=role.common)
-    stop.promoted, stop.packs = role.lineage.promoted, role.packs
-    set_site_role(old, pb.Stand(stop=stop))
+    fence = pb.Fence(
+        takeover_id=fence_id(new, role.takeover_id), site=addresses_of(new), common_tid=role.common_tid
+    )
+    fence.promoted_at, fence.last_pack_event = role.lineage.promoted_at, role.last_pack_event
+    set_site_role(old, pb.SiteRequest(fence=fence))
 
 
-def is_fenced_for(role: SiteRole, cluster: Cluster) -> bool:
+def is_fenced_for(role: pb.SiteRole, cluster: Cluster) -> bool:
     """Return whether the fenced site with this `role` was fenced for `cluster`."""
-    if role.takeover.startswith(_FENCE_ID_MARKER):
-        return role.takeover.startswith(_fence_id_prefix(cluster))
+    if role.takeover_id.startswith(_FENCE_ID_MARKER):
+        return role.takeover_id.startswith(_fence_id_prefix(cluster))
     return not set(role.site.split(",")).isdisjoint(addresses_of(cluster).split(","))
 
 
@@ -96,11 +97,11 @@ def find_primary(address: str, connect: Callable[[str], Cluster]) -> FoundSite:
         while not is_backup(address):
             cluster = connect(address)
             role = get_site_role(cluster)
-            if not (role.following or role.stopped):
+            if not (role.replication_id or role.is_fenced):
                 return FoundSite(address, is_confirmed=True)
             if cluster.cluster_id in visited:
                 # A fenced site points to its successor, which still replicates from it.
-                return FoundSite(role.site if role.stopped else address)
+                return FoundSite(role.site if role.is_fenced else address)
             if describe_distrust(cluster, role):
                 return FoundSite(role.site, is_trusted=False)
             visited.add(cluster.cluster_id)
@@ -117,10 +118,10 @@ def addresses_of(cluster: Cluster) -> str:
     return join_database(",".join(filter(None, voters)) or ",".join(cluster.addresses), cluster.limits.database)
 
 
-def fence_id(cluster: Cluster, takeover: bytes) -> bytes:
+def fence_id(cluster: Cluster, takeover_id: bytes) -> bytes:
     """Return the 16 bytes that a fenced site stores. They identify the successor even if its addresses change."""
     prefix = _fence_id_prefix(cluster)
-    return prefix + takeover[len(prefix) :]
+    return prefix + takeover_id[len(prefix) :]
 
 
 def _fence_id_prefix(cluster: Cluster) -> bytes:

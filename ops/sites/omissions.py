@@ -31,7 +31,7 @@ class ListingFailed(CommandError):
 def is_new_site(target: Cluster) -> bool:
     """Return whether the target has never replicated anything, so that a refusal stops no running copy."""
     role = admin.get_site_role(target)
-    return not (role.complete or role.stopped) and target.read_point() == Z64
+    return not (role.caught_up_at or role.is_fenced) and target.read_point() == Z64
 
 
 class OmissionWatcher:

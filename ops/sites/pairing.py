@@ -18,8 +18,7 @@ from raftstorage.ops.backups.backup_set import BackupSet
 from raftstorage.ops.backups.cluster_catalog import is_following, list_whole_cluster
 from raftstorage.ops.connect.ancestry import read_position, timeline_ids
 from raftstorage.proto.addresses import join_database
-from raftstorage.proto.site_role import has_unfenced_source
-from raftstorage.proto.sites import BACKUP_PREFIX, is_backup
+from raftstorage.proto.sites import BACKUP_PREFIX, has_unfenced_source, is_backup
 from raftstorage.proto.tids import Z64
 from raftstorage.proto.transport.channels import CommandAccess
 
@@ -85,7 +84,7 @@ class SiteCatalog:
                 join_database(self.site, each.name if each.number else ""),
                 each.last_tid == Z64,
                 is_following(each),
-                each.followed.stopped,
+                each.followed.is_fenced,
                 has_unfenced_source(each.followed),
             )
             for each in statuses

@@ -20,7 +20,7 @@ UNKNOWN_FIELD = field_header(9999, len(UNKNOWN_CONTENT)) + UNKNOWN_CONTENT
 #: The fraction of the fields that get a bad value. The others are plausible, so that some requests are accepted.
 BAD_FRACTION = 0.15
 
-_LONG_IDS = ("_id", "following", "takeover", "told", "token", "ticket")
+_LONG_IDS = ("_id", "old_primary_fenced", "token", "ticket")
 _MAX_INTEGERS = {
     FieldDescriptor.CPPTYPE_INT32: (1 << 31) - 1,
     FieldDescriptor.CPPTYPE_UINT32: (1 << 32) - 1,

@@ -142,7 +142,7 @@ class SiteSwitch:
             history.cluster_id = theirs.cluster_id
             history.timeline_id = theirs.leader.history
         where = ",".join(promotion.other.addresses)
-        has_ids = theirs.lineage.without_ids <= self.tid_at_arrival
+        has_ids = theirs.lineage.ids_differ_until <= self.tid_at_arrival
         if (
             mine is None
             or not history.is_started
@@ -154,7 +154,7 @@ class SiteSwitch:
         seen = self._invalidations.latest
         # If the role reports no common tid, assume that nothing is missing: a primary site has every transaction
         # that its secondary site has served.
-        common = theirs.role.common or seen
+        common = theirs.role.common_tid or seen
         gone = ""
         if seen > common:
             gone = f"; later transactions that this client has seen, up to {seen.hex()}, are missing there"

@@ -1,7 +1,7 @@
 """Decodes log entries as the releases before feature level 13 do.
 
-Their leaders copy a client's Transaction or Stand into the log with its unknown fields, and their replicas ignore
-those fields. A level check is enough to ignore a new scalar field. A new message field acts earlier, in the
+Their leaders copy a client's Transaction or SiteRequest into the log with its unknown fields, and their replicas
+ignore those fields. A level check is enough to ignore a new scalar field. A new message field acts earlier, in the
 decoder: it can be malformed, or replace another member of its oneof. Leaders now discard unknown fields.
 """
 
@@ -14,7 +14,7 @@ from google.protobuf import descriptor_pb2, descriptor_pool, message_factory
 from google.protobuf.message import DecodeError
 from raftstorage.proto import storage_pb2 as pb
 
-_NEW_MESSAGE_FIELDS = {("Transaction", "in_place"), ("Stand", "source"), ("Follow", "position")}
+_NEW_MESSAGE_FIELDS = {("Transaction", "in_place"), ("SiteRequest", "source"), ("Follow", "position")}
 
 
 def parse_older_transaction(body: bytes) -> pb.Transaction | None:
@@ -26,14 +26,14 @@ def parse_older_transaction(body: bytes) -> pb.Transaction | None:
 
 
 def parse_older_command(data: bytes) -> pb.Command | None:
-    """Decode a Command without the new message fields of its Stand. Returns None if the rest is malformed."""
+    """Decode a Command without its SiteRequest's new message fields. Returns None if the rest is malformed."""
     if (command := _parse("Command", data)) is None:
         return None
-    stand = command.stand.stand
-    if stand.source:
-        stand.ClearField("source")
-    if stand.follow.position:
-        stand.follow.ClearField("position")
+    request = command.site.request
+    if request.source:
+        request.ClearField("source")
+    if request.follow.position:
+        request.follow.ClearField("position")
     return pb.Command.FromString(command.SerializeToString())
 
 

@@ -42,14 +42,14 @@ class Epochs:
     @property
     def position(self) -> Position:
         """The current position of the database."""
-        if self._state.site_role.following:
+        if self._state.site_role.replication_id:
             return self._known.at(self._state.last_tid, self._pack_steps)
         return Position(self._state.last_tid, self._pack_steps, self._known.epochs)
 
     @property
     def history(self) -> tuple[Epoch, ...]:
         """The epochs of `position`, which every commit needs."""
-        return (self.position if self._state.site_role.following else self._known).epochs
+        return (self.position if self._state.site_role.replication_id else self._known).epochs
 
     def apply_leader_id(self, index: int, leader_id: bytes, changes: list[Change]) -> ApplyResult:
         """Store the id of the leader that has proposed the following entries, for all databases."""
@@ -63,12 +63,12 @@ class Epochs:
     def enter_epoch(self, index: int, is_restored: bool, changes: list[Change]) -> None:
         """Begin an epoch unless the latest is of this leader and kind. Call this before a change takes effect."""
         state = self._state
-        if not state.shared.leader_id or state.site_role.following:
+        if not state.shared.leader_id or state.site_role.replication_id:
             return
         if self._leader_id == state.shared.leader_id and self._known.epochs[-1].is_restored == is_restored:
             return
         self._leader_id = state.shared.leader_id
-        if state.site_role.takeover and not self._known.epochs:
+        if state.site_role.takeover_id and not self._known.epochs:
             # The site was promoted under an older release. Its former source may have recorded epochs, so mark the
             # history so far as UNRECORDED. Otherwise that source's copies would take this site for rolled back.
             self._known = self._known.at(state.last_tid)
@@ -81,7 +81,7 @@ class Epochs:
 
     def count_pack_step(self, index: int, changes: list[Change]) -> int:
         """Record that a pack begins or removes garbage, and return the number of pack steps so far."""
-        if self._state.shared.leader_id and not self._state.site_role.following:
+        if self._state.shared.leader_id and not self._state.site_role.replication_id:
             self.enter_epoch(index, any(each.is_restored for each in self._known.epochs[-1:]), changes)
             self._pack_steps += 1
             self._store(changes)
@@ -128,7 +128,7 @@ class Epochs:
     def adopt_source(self, source: pb.Position, changes: list[Change]) -> None:
         """Store the position of a source that `source_rejection` has accepted, unless it is out of date."""
         position = self._expand(source)
-        if self._state.site_role.following and compare_epochs(position, self._known) is Ancestry.ANCESTOR:
+        if self._state.site_role.replication_id and compare_epochs(position, self._known) is Ancestry.ANCESTOR:
             return
         self._known, self._pack_steps = position, min(self._position_as_copy().pack_steps, position.pack_steps)
         self._store(changes)
@@ -136,7 +136,7 @@ class Epochs:
     def _position_as_copy(self) -> Position:
         """Return the position without the last packs of a fenced site, which matter only if they found garbage."""
         position = self.position
-        return position if self._state.site_role.following else position.at(position.last_tid)
+        return position if self._state.site_role.replication_id else position.at(position.last_tid)
 
     def _expand(self, source: pb.Position) -> Position:
         """Return the source's position, with the earlier epochs that the message omits."""

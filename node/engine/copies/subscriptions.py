@@ -137,12 +137,12 @@ class Subscriptions:
         """
         if tid == Z64 and (existing is None or existing.tid != Z64):
             return stamp
-        if (self._state.site_role.following or self._state.site_role.stopped) and self._state.supports_level(
-            BACKUP_STATUS_LEVEL
-        ):
+        if (
+            self._state.site_role.replication_id or self._state.site_role.is_fenced
+        ) and self._state.supports_level(BACKUP_STATUS_LEVEL):
             # A copy of a secondary or fenced site is no more current than the site itself.
             stamp = min(
-                stamp, max(self._state.site_role.complete, int(tid_to_seconds(self._state.last_tid) * 1000), 0)
+                stamp, max(self._state.site_role.caught_up_at, int(tid_to_seconds(self._state.last_tid) * 1000), 0)
             )
         if tid == self._state.last_tid:
             return stamp

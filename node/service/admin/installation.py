@@ -18,6 +18,7 @@ from raftstorage.node.engine.engine import Engine
 from raftstorage.node.options import NodeOptions
 from raftstorage.proto.admin_pb2 import Installation
 from raftstorage.proto.settings.upkeep import BACKUP, FOLLOW, OFFLOAD, parse_separate_jobs
+from raftstorage.proto.sites import has_had_other_site
 from raftstorage.proto.tids import Z64
 
 
@@ -65,7 +66,7 @@ def _list_unsaved_databases(databases: Databases) -> list[str]:
         if is_saved_by_job(subscribers, engine.last_tid):
             has_saved_any = True
             continue
-        is_fenced = engine.site_role.stopped
+        is_fenced = engine.site_role.is_fenced
         if is_fenced or number not in catalog_rows:
             continue
         name = catalog_rows[number].name
@@ -80,7 +81,7 @@ def _list_unsaved_databases(databases: Databases) -> list[str]:
 
 def _has_replicator_reported(databases: Databases) -> bool:
     """Return whether the replicator of a secondary site has ever reported its progress, in any database."""
-    return any(engine.site_role.heard for engine in _copy_engines(databases).values())
+    return any(has_had_other_site(engine.site_role) for engine in _copy_engines(databases).values())
 
 
 def _copy_engines(databases: Databases) -> dict[int, Engine]:

@@ -119,7 +119,7 @@ class ReadBarriers:
 
     def _is_primary(self) -> bool:
         role = self._driver.engine.site_role
-        return not (role.stopped or role.following)
+        return not (role.is_fenced or role.replication_id)
 
     def _cover(self, other: pb.OtherDatabase, caller: Caller) -> bytes:
         """Return the last tid of another session's database, and send its invalidations. Else return b""."""

@@ -28,7 +28,7 @@ def find_held_jobs(
     # A pack skips a finished copy by design, until the copy's first commit.
     is_finished = delay.cause == pb.Delay.UNFINISHED_COPY and not engine.filled_tid
     is_resolved = is_finished and not engine.is_unchanged_copy
-    if delay.cause and not (is_resolved or role.following or role.stopped):  # only the primary site packs
+    if delay.cause and not (is_resolved or role.replication_id or role.is_fenced):  # only the primary site packs
         yield HeldJob(job=PACK, cause=delay.cause, seconds=delay.seconds, is_advisory=is_finished)
     awaited = {each.name for each in packing.awaited}
     for each in engine.subscriptions.by_name.values():

@@ -15,8 +15,7 @@ from raftstorage.proto.util.text import sanitize_text
 
 MAX_STRING_CHARS = 1000
 #: These fields quote an error. They are shortened instead of refused, so that the error is still reported.
-#: "trouble" is the protocol's name for a site's replication error.
-ERROR_TEXT_FIELDS = frozenset({"problem", "trouble"})
+ERROR_TEXT_FIELDS = frozenset({"problem", "replication_error"})
 
 
 def clean_fields(message: Message) -> pb.Failure | None:

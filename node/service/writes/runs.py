@@ -76,7 +76,12 @@ def _parse_commits(run: bytes) -> list[pb.Commit] | pb.Failure:
 
 def _check_sequence(members: Sequence[RunMember]) -> pb.Failure | None:
     for request, transaction in members:
-        if request.parts or request.HasField("joint") or transaction.following or transaction.HasField("in_place"):
+        if (
+            request.parts
+            or request.HasField("joint")
+            or transaction.replication_id
+            or transaction.HasField("in_place")
+        ):
             return invalid("a run cannot contain a large, joint, replicated or in-place commit")
     if len({each.request.transaction_id for each in members}) < len(members):
         return invalid("a run cannot contain a transaction id twice")

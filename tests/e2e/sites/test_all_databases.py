@@ -58,7 +58,7 @@ def last_tids(nodes: str) -> dict[str, bytes]:
 
 
 def is_replicated(north: str, south: str) -> bool:
-    complete = {each.name: each.last_tid for each in Catalog(south).list().databases if each.followed.complete}
+    complete = {each.name: each.last_tid for each in Catalog(south).list().databases if each.followed.caught_up_at}
     return last_tids(north).items() <= complete.items()
 
 
@@ -118,7 +118,7 @@ def test_follow_all_tracks_the_catalog_and_promote_all_resumes(
     complete, completed = Switchover.complete, []
 
     def complete_only_two(switchover: Switchover) -> None:
-        assert all(each.followed.stopped for each in catalog.list().databases)
+        assert all(each.followed.is_fenced for each in catalog.list().databases)
         assert last_tids(south)["news"] >= last_tids(north)["news"]
         if len(completed) == 2:
             raise ClientDisconnected("interrupted")
@@ -217,7 +217,7 @@ def test_a_forced_promotion_from_a_backup_names_the_time_from_which_transactions
     assert (read_entries(f"{south}/shop"), read_entries(f"{south}/blog")) == (("first", "split"), ("first",))
     assert last_tids(south)["blog"] <= parse_point_in_time(result["may_be_split_from"]) < tid
     run("promote", "--cluster", south, "--all", "--site", north)
-    assert all(each.followed.stopped for each in Catalog(north).list().databases)
+    assert all(each.followed.is_fenced for each in Catalog(north).list().databases)
     assert "already accepts writes" in run("promote", "--cluster", south, "--all", status=1)
 
 
@@ -255,7 +255,8 @@ def test_a_database_moves_to_another_cluster_and_back_while_a_writer_runs(
             nodes, _, database = target.partition("/")
             wait_for(
                 lambda: any(
-                    each.name == database and each.followed.complete for each in Catalog(nodes).list().databases
+                    each.name == database and each.followed.caught_up_at
+                    for each in Catalog(nodes).list().databases
                 ),
                 "the database to be replicated",
             )

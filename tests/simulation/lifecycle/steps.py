@@ -401,7 +401,7 @@ class Steps:
             self._catch_up(name, secondary, archive)
         except (admin.SiteRoleRefused, Unavailable) as error:
             # A backup receives a pack only with the next transaction, and may be from before a promotion.
-            if not (archive and (self._packs or secondary.engine(name).site_role.stopped)):
+            if not (archive and (self._packs or secondary.engine(name).site_role.is_fenced)):
                 self._record_refusal(name, before, source, error)
             return False
         self._models[name].check_engine("the secondary site", secondary.engine(name))
@@ -445,7 +445,9 @@ class Steps:
         self._counts["switchovers"] += 1
 
     def fail_over(self) -> None:
-        if self._secondary is None or not all(self._secondary.engine(name).site_role.following for name in NAMES):
+        if self._secondary is None or not all(
+            self._secondary.engine(name).site_role.replication_id for name in NAMES
+        ):
             return
         for name in NAMES:
             role = force_promote(self._secondary.cluster(name), new_takeover_id())

@@ -54,7 +54,7 @@ class ManySites(Scenario):
         self._follow(third, first.addresses)
         self._follow(fourth, f"backup:{self._temp_dir / 'backup'}")
         self._expect(
-            lambda: all(self._site_state(site).role.complete for site in self._sites[1:]),
+            lambda: all(self._site_state(site).role.caught_up_at for site in self._sites[1:]),
             "a secondary site never catches up",
         )
         if rng.random() < 0.4:
@@ -154,8 +154,8 @@ class ManySites(Scenario):
         if self._primaries():
             return
         fenced = max(
-            (site for site in self._sites if self._site_state(site).role.stopped),
-            key=lambda site: self._site_state(site).role.lineage.promoted,
+            (site for site in self._sites if self._site_state(site).role.is_fenced),
+            key=lambda site: self._site_state(site).role.lineage.promoted_at,
         )
         (successor,) = (site for site in self._sites if site.has(self._site_state(fenced).role.site))
         for _ in range(4):  # a node may still be recovering from the last fault
@@ -168,7 +168,7 @@ class ManySites(Scenario):
         """Whether `site` has caught up, or is refused because a pack has removed the proof of a common history."""
         site_state, primary_state = self._site_state(site), self._site_state(primary)
         if (
-            site_state.role.following
+            site_state.role.replication_id
             and site_state.role.site == primary.addresses
             and site_state.last is primary_state.last
         ):

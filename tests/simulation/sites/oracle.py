@@ -10,7 +10,6 @@ from raftstorage.node.engine.engine import Engine
 from raftstorage.node.engine.reads.reader import MAX_ID
 from raftstorage.node.engine.types import Pack, PackedError, ScanPosition, append_page
 from raftstorage.proto import storage_pb2 as pb
-from raftstorage.proto.site_role import SiteRole, get_readable_from
 from raftstorage.proto.tids import Z64, next_tid
 
 from tests.simulation.records import referenced_oids
@@ -60,7 +59,7 @@ class SiteState:
 
     name: str
     last: DatabaseState
-    role: SiteRole = field(default_factory=SiteRole)
+    role: pb.SiteRole = field(default_factory=pb.SiteRole)
     pack: Pack = field(default_factory=Pack)
     collected_after: DatabaseState | None = None  # its last transaction when a pack last removed garbage
     readable: bool = True
@@ -100,20 +99,20 @@ class Oracle:
 
     def _applied(self, site_state: SiteState, others: list[SiteState], engine: Engine) -> None:
         if engine.last_tid != site_state.last.tid:
-            site_state.last = (self._check_replicated if site_state.role.following else self._check_committed)(
-                site_state, others, engine
-            )
+            site_state.last = (
+                self._check_replicated if site_state.role.replication_id else self._check_committed
+            )(site_state, others, engine)
         elif engine.site_role == site_state.role and engine.pack == site_state.pack:
             return
-        if site_state.role.following and engine.packed_tid != site_state.packed:
+        if site_state.role.replication_id and engine.packed_tid != site_state.packed:
             self.packs += 1
             if engine.packed_tid > max(each.packed for each in others):
                 raise Violation(f"is packed to {engine.packed_tid.hex()}, further than the site that it follows")
-        if site_state.role.following and engine.sites.is_readable:
+        if site_state.role.replication_id and engine.sites.is_readable:
             self._check_state(site_state, engine)
             for db_state in () if site_state.readable else site_state.last.ancestors():
                 _check_earlier(db_state, engine)
-        if engine.site_role.stopped and engine.pack.collect and not engine.pack.is_collected:
+        if engine.site_role.is_fenced and engine.pack.collect and not engine.pack.is_collected:
             raise Violation("is fenced, but still collects garbage")
         if engine.pack.garbage_objects and engine.pack != site_state.pack:
             site_state.collected_after = site_state.last
@@ -150,11 +149,11 @@ class Oracle:
         if db_state is None or not is_known or not db_state.descends_from(site_state.last):
             raise Violation(f"replicates {tid}, which is not in another site's history")
         assert db_state.previous is not None
-        if db_state.previous is not site_state.last and db_state.previous.tid > get_readable_from(site_state.role):
+        if db_state.previous is not site_state.last and db_state.previous.tid > site_state.role.readable_from:
             raise Violation(f"has {tid}, but is missing {db_state.previous.tid.hex()}")
         fits = (
             records.items() <= db_state.records.items()
-            if found.tid <= get_readable_from(site_state.role)
+            if found.tid <= site_state.role.readable_from
             else records == db_state.records
         )
         if not fits or (records and found.description != db_state.transaction_id):
@@ -178,18 +177,18 @@ class Oracle:
             elif (found.serial, found.data) != expected[:2]:
                 raise Violation(f"shows {oid.hex()} of {found.serial.hex()} at {site_state.last.tid.hex()}")
 
-    def _check_role_change(self, site_state: SiteState, others: list[SiteState], now: SiteRole) -> None:
+    def _check_role_change(self, site_state: SiteState, others: list[SiteState], now: pb.SiteRole) -> None:
         before, site_state.role = site_state.role, now
-        site_state.missed |= bool(get_readable_from(now))
+        site_state.missed |= bool(now.readable_from)
         if _role(now) != _role(before):
             self._world.log(f"-- site {site_state.name} {_role(now)} at {site_state.last.tid.hex()}")
-        if now.stopped and not before.stopped:
+        if now.is_fenced and not before.is_fenced:
             self.on_stop()
-        if now.following or now.stopped:
+        if now.replication_id or now.is_fenced:
             self.writing.discard(site_state.name)
             return
-        is_promotion = bool(before.following or before.stopped)
-        is_forced = bool(now.site) or (before.stopped and len(others) > 1)
+        is_promotion = bool(before.replication_id or before.is_fenced)
+        is_forced = bool(now.site) or (before.is_fenced and len(others) > 1)
         if is_promotion:
             self.writing.add(site_state.name)
             site_state.promotions.append(site_state.last)
@@ -218,9 +217,9 @@ def _check_earlier(db_state: DatabaseState, engine: Engine) -> None:
             raise Violation(f"shows {oid.hex()} of {found.serial.hex()} at the earlier {db_state.tid.hex()}")
 
 
-def _role(site_role: SiteRole) -> str:
-    if site_role.following or site_role.stopped:
-        return "follows" if site_role.following else "is fenced"
+def _role(site_role: pb.SiteRole) -> str:
+    if site_role.replication_id or site_role.is_fenced:
+        return "follows" if site_role.replication_id else "is fenced"
     return "accepts writes, and the old primary is not fenced" if site_role.site else "takes writes"
 
 

@@ -34,14 +34,14 @@ class TwoSites(Scenario):
         self._expect(lambda: bool(self._results.acknowledged), "the first site does not start")
         self._wait(rng.choice((0.0, 4.0)))  # the first copy may be of a database that was packed
         self._administrator.follow(first, second)
-        self._expect(lambda: bool(self._site_state(second).role.following), "the second site does not follow")
+        self._expect(lambda: bool(self._site_state(second).role.replication_id), "the second site does not follow")
         self._injector.begin()
         self._start(Writer, second, rng.sample(self._sites, 2))
         self._start(Reader, first, rng.choice(([first], rng.sample(self._sites, 2))))
         self._start(Reader, second, [second])
         for _ in range(rng.choice((0, 1, 1, 2, 3))):
             self._wait(rng.uniform(*WORK_SECONDS))
-            if not self._site_state(self._secondary).role.following:
+            if not self._site_state(self._secondary).role.replication_id:
                 break
             self._switch_primary()
         self._wait(rng.uniform(*WORK_SECONDS))
@@ -161,7 +161,7 @@ class TwoSites(Scenario):
             raise Violation(f"{failed[0].name} fails: {failed[0].output[-1]}")
         self._results.check(self._oracle, written.last)
         self._expect(partial(self._is_quiescent, self._primary), "the primary site does not become idle")
-        is_given_up = other.role.stopped and self._oracle.states[other.role.common] in self._oracle.forced_at
+        is_given_up = other.role.is_fenced and self._oracle.states[other.role.common_tid] in self._oracle.forced_at
         if not written.last.descends_from(other.last):
             if not is_given_up:
                 raise Violation("the old primary has unreplicated transactions, and does not report which")

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from raftstorage.client.cluster.calls.admin import subscribe
 from raftstorage.node.diagnostics.backups import find_deadline, is_subscriber_overdue, lacks_backup
-from raftstorage.proto.admin_pb2 import Copy, Followed
+from raftstorage.proto.admin_pb2 import Copy, SiteStatus
 from raftstorage.proto.storage_pb2 import Subscription
 from raftstorage.proto.tids import Z64
 
@@ -47,8 +47,8 @@ def test_a_subscriber_is_overdue_by_its_own_interval(
     [
         (None, Z64, None, False),
         (None, TID, None, True),
-        (None, TID, Followed(site="primary:7441"), False),
-        (None, TID, Followed(site="former:7441", untold=True), True),
+        (None, TID, SiteStatus(site="primary:7441"), False),
+        (None, TID, SiteStatus(site="former:7441", untold=True), True),
         (Subscription(name="s3://a", tid=TID), TID, None, False),
         (Subscription(name="s3://a", tid=Z64), TID, None, True),
         (Subscription(name="s3://a", tid=TID, missing=True), TID, None, True),
@@ -56,7 +56,7 @@ def test_a_subscriber_is_overdue_by_its_own_interval(
     ],
 )
 def test_only_a_backup_with_data_covers_a_database(
-    subscriber: Subscription | None, last_tid: bytes, site: Followed | None, expected: bool
+    subscriber: Subscription | None, last_tid: bytes, site: SiteStatus | None, expected: bool
 ) -> None:
     assert lacks_backup([subscriber] if subscriber else [], last_tid, site) == expected
 

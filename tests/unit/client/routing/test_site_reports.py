@@ -13,8 +13,8 @@ REPORTS = {
     "joining": pb.Leader(),
     "first timeline": pb.Leader(history="a"),
     "recovered": pb.Leader(**RECOVERED),
-    "fenced": pb.Leader(**RECOVERED, standing={"stopped": True}),
-    "promoted after a restore": pb.Leader(history="c", standing={"lineage": {"promoted": 5}}),
+    "fenced": pb.Leader(**RECOVERED, site_role={"is_fenced": True}),
+    "promoted after a restore": pb.Leader(history="c", site_role={"lineage": {"promoted_at": 5}}),
 }
 
 

@@ -168,7 +168,7 @@ def test_a_secondary_site_sends_no_run(open_target, run_lengths, monkeypatch):
     prepare = restore._prepare  # a mock of the site role: the transactions do not name the replication
     monkeypatch.setattr(restore, "_prepare", lambda *given: prepare(*given[:3], b"", given[4]))
     with open_target() as target:
-        restore.restore_all(target.cluster, MockSource(9), None, SECONDS, following=bytes(16))
+        restore.restore_all(target.cluster, MockSource(9), None, SECONDS, replication_id=bytes(16))
     assert run_lengths == [1] * 9
 
 

@@ -14,17 +14,23 @@ FOLLOWING = b"f" * 16
 
 
 def set_site_role(engine: StoreEngine, **fields: Any) -> ApplyResult:
-    command = pb.StandCommand(stand=pb.Stand(**fields), stamp=7)
-    return feed(engine, pb.Command(stand=command).SerializeToString())[0]
+    command = pb.SiteCommand(request=pb.SiteRequest(**fields), stamp=7)
+    return feed(engine, pb.Command(site=command).SerializeToString())[0]
 
 
-def follow(engine: StoreEngine, following: bytes = FOLLOWING, site: str = "there:1") -> ApplyResult:
-    return set_site_role(engine, follow=pb.Follow(following=following, site=site, history="h"))
+def follow(engine: StoreEngine, replication_id: bytes = FOLLOWING, site: str = "there:1") -> ApplyResult:
+    return set_site_role(engine, follow=pb.Follow(replication_id=replication_id, site=site, history="h"))
 
 
-def replicated_commit(tid: int, *oids: int, following: bytes = FOLLOWING, own_id: bool = False) -> bytes:
+def replicated_commit(
+    tid: int, *oids: int, replication_id: bytes = FOLLOWING, has_original_id: bool = False
+) -> bytes:
     transaction = change(*oids)
-    transaction.tid, transaction.following, transaction.own_id = p64(tid), following, own_id
+    transaction.tid, transaction.replication_id, transaction.has_original_id = (
+        p64(tid),
+        replication_id,
+        has_original_id,
+    )
     (command,) = in_fragments(p64(tid) * 2, tid, transaction)
     return command
 
@@ -40,7 +46,7 @@ TAKEOVER = b"t" * 16
 
 
 def stop(engine: StoreEngine, takeover: bytes = TAKEOVER, site: str = "new:1", common: bytes = b"") -> ApplyResult:
-    return set_site_role(engine, stop=pb.Stop(takeover=takeover, site=site, common=common))
+    return set_site_role(engine, fence=pb.Fence(takeover_id=takeover, site=site, common_tid=common))
 
 
 def write(engine: StoreEngine, tid: int) -> ApplyResult:

@@ -140,8 +140,8 @@ def test_pending_requests_fail_when_leadership_is_lost(node: PackerNode) -> None
 def test_pack_that_a_fence_overtakes_fails_and_removes_nothing(node: PackerNode) -> None:
     enable_databases(node.engine.databases)
     node.write({0: [], 1: []})
-    fence = pb.Stand(stop=pb.Stop(takeover=TAKEOVER, site="new:1"))
-    node.propose(pb.Command(stand=pb.StandCommand(stand=fence, stamp=7)).SerializeToString())
+    fence = pb.SiteRequest(fence=pb.Fence(takeover_id=TAKEOVER, site="new:1"))
+    node.propose(pb.Command(site=pb.SiteCommand(request=fence, stamp=7)).SerializeToString())
     assert node.pack() is None
     node.finish()
     assert [each.failure.reason for each in node.replies] == [pb.READ_ONLY]

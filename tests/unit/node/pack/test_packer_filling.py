@@ -69,7 +69,7 @@ def test_the_last_complete_state_survives_a_restart(statuses, recorded, older, l
         (lambda node: commit(node, 300), True),
         (restore_in_place, True),
         (lambda node: set_filling(node, last_tid=p64(101)), False),
-        (lambda node: set_filling(node, last_tid=node.engine.last_tid, following=ONE), False),
+        (lambda node: set_filling(node, last_tid=node.engine.last_tid, replication_id=ONE), False),
         (lambda node: (node.pack(collect=False), node.finish()), False),
     ],
     ids=["last step", "commit", "in-place restore", "earlier copy's last step", "stale replicator", "pack"],

@@ -34,12 +34,12 @@ def test_a_database_whose_primary_is_elsewhere_does_not_block_the_cut(tmp_path, 
         write(tenant, number=1)
         if state == "unreadable replica":
             requests = [
-                pb.Stand(stop={"takeover": os.urandom(16), "site": site}),
-                pb.Stand(follow={"following": os.urandom(16), "site": site}),
-                pb.Stand(reached={"whole_from": next_tid(tenant.lastTransaction())}),
+                pb.SiteRequest(fence={"takeover_id": os.urandom(16), "site": site}),
+                pb.SiteRequest(follow={"replication_id": os.urandom(16), "site": site}),
+                pb.SiteRequest(progress={"readable_from": next_tid(tenant.lastTransaction())}),
             ]
         else:
-            requests = [pb.Stand(stop={"takeover": os.urandom(16), "site": site, "common": saved})]
+            requests = [pb.SiteRequest(fence={"takeover_id": os.urandom(16), "site": site, "common_tid": saved})]
         for request in requests:
             set_site_role(cluster, request)
         with BackupSetJob(backups, hosting.addresses, SECONDS, keep=Mock()) as job:
@@ -51,7 +51,7 @@ def test_a_database_whose_primary_is_elsewhere_does_not_block_the_cut(tmp_path, 
             assert "lacks the latest transactions of the database a" in caplog.text
             assert {call.args[1].name for call in mock_prune.call_args_list} == {"1", "b"}
             if state != "unreadable replica":
-                set_site_role(cluster, pb.Stand(open={}))
+                set_site_role(cluster, pb.SiteRequest(promote={}))
                 assert not job.run().errors
                 assert backups.resolve(None)[1].point == tenant.lastTransaction()
                 assert not any(each.is_partial for each in backups.latest_cut().databases)

@@ -21,7 +21,6 @@ from raftstorage.ops.backups.verify import verify
 from raftstorage.ops.sites.promote import force_promote, new_takeover_id, switch_over
 from raftstorage.ops.sites.replicator import Replicator, fence_old_primary
 from raftstorage.proto import storage_pb2 as pb
-from raftstorage.proto.site_role import SiteRole
 from raftstorage.proto.tids import tid_to_seconds
 
 from tests.unit.ops.backups.runs import commit_blob, read_manifest, run_cli, script_follow
@@ -241,6 +240,6 @@ def test_an_unfenced_old_primary_cannot_take_the_backup_back(sites):
 
 
 def test_the_advice_for_a_fenced_site_quotes_the_stored_site():
-    state = Mock(role=SiteRole(stopped=True, site="mock:1;id"))
+    state = Mock(role=pb.SiteRole(is_fenced=True, site="mock:1;id"))
     with pytest.raises(SourceFenced, match="--cluster 'mock:1;id'"):
         SourceState.require_unfenced(state)

@@ -11,7 +11,6 @@ from raftstorage.ops.backups import source_site
 from raftstorage.ops.backups.source_site import Diverged, SourceFenced, SourceState
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.epochs import NO_POSITION, Ancestry, Position, Presence
-from raftstorage.proto.site_role import SiteRole
 from raftstorage.proto.tids import Z64
 
 from tests.unit.ops.backups.mocks import NOW, attempt, mock_names
@@ -32,7 +31,7 @@ def make_archive(history, **fields):
 
 
 def follow(seconds_ago, site="primary", **fields):
-    return {"following": b"id", "site": site, "complete": int(1000 * (NOW - seconds_ago)), **fields}
+    return {"replication_id": b"id", "site": site, "caught_up_at": int(1000 * (NOW - seconds_ago)), **fields}
 
 
 @pytest.mark.parametrize(
@@ -40,18 +39,18 @@ def follow(seconds_ago, site="primary", **fields):
     [
         ({}, False, NOW, ""),
         ({}, True, 0, "has not finished"),
-        ({"stopped": True}, False, 0, ""),
+        ({"is_fenced": True}, False, 0, ""),
         (follow(-5), False, NOW, ""),
         (follow(60), False, NOW - 60, ""),
         (follow(61), False, NOW - 61, "caught up with primary since"),
         (follow(NOW), False, 0, "caught up with primary yet"),
-        (follow(0, trouble="error"), False, NOW, "caught up"),
+        (follow(0, replication_error="error"), False, NOW, "caught up"),
         (follow(120, "backup:/path"), False, NOW - 120, ""),
         (follow(121, "backup:/path"), False, NOW - 121, "caught up"),
     ],
 )
 def test_a_backup_is_only_as_current_as_its_source(role, is_withheld, complete_at, warning):
-    state = SourceState(tid(1), NOW, SiteRole(**role), is_withheld=is_withheld)
+    state = SourceState(tid(1), NOW, pb.SiteRole(**role), is_withheld=is_withheld)
     assert state.complete_at == complete_at
     assert warning in state.describe_lag() and bool(warning) == bool(state.describe_lag())
 
@@ -66,9 +65,9 @@ ALONE = {"past": ["old"], "members": [{}, {"learner": True}]}
         ("old", {}, RECOVERED, True),
         ("own", {}, RECOVERED, False),
         ("", {}, RECOVERED, False),
-        ("old", {}, RECOVERED | {"standing": {"following": b"id"}}, False),
-        ("old", {"promoted": 1}, RECOVERED | {"standing": {"lineage": {"promoted": 2}}}, False),
-        ("old", {"promoted": 2}, RECOVERED | {"standing": {"lineage": {"promoted": 2}}}, True),
+        ("old", {}, RECOVERED | {"site_role": {"replication_id": b"id"}}, False),
+        ("old", {"promoted": 1}, RECOVERED | {"site_role": {"lineage": {"promoted_at": 2}}}, False),
+        ("old", {"promoted": 2}, RECOVERED | {"site_role": {"lineage": {"promoted_at": 2}}}, True),
         ("old", {"refuses_copies": True}, ALONE, True),
         ("old", {"refuses_copies": False}, ALONE, False),
         ("old", {"refuses_copies": True}, ALONE | {"members": [{}, {}]}, False),
@@ -86,14 +85,19 @@ def test_the_clusters_that_must_adopt_a_backup(history, fields, leader, expected
     ("history", "promoted", "role", "expected"),
     [
         ("own", 9, {}, NO_POSITION),
-        ("first", 0, {"following": b"id", "lineage": {"origin": "first"}}, NO_POSITION),
-        ("third", 0, {"following": b"id", "lineage": {"origin": "first"}}, Diverged),
-        ("third", 7, {"following": b"id", "lineage": {"other": 7}}, NO_POSITION),
-        ("third", 6, {"following": b"id", "lineage": {"other": 7}}, Diverged),
-        ("third", 8, {"following": b"id", "lineage": {"other": 7, "promoted": 8}}, BackupError),
-        ("third", 7, {"common": tid(5), "lineage": {"other": 7, "promoted": 8}}, NO_POSITION),
-        ("third", 7, {"common": tid(4), "lineage": {"other": 7, "promoted": 8}}, Diverged),
-        ("third", 9, {"common": tid(5), "lineage": {"other": 9, "promoted": 8}}, BackupError),
+        ("first", 0, {"replication_id": b"id", "lineage": {"origin": "first"}}, NO_POSITION),
+        ("third", 0, {"replication_id": b"id", "lineage": {"origin": "first"}}, Diverged),
+        ("third", 7, {"replication_id": b"id", "lineage": {"other_promoted_at": 7}}, NO_POSITION),
+        ("third", 6, {"replication_id": b"id", "lineage": {"other_promoted_at": 7}}, Diverged),
+        (
+            "third",
+            8,
+            {"replication_id": b"id", "lineage": {"other_promoted_at": 7, "promoted_at": 8}},
+            BackupError,
+        ),
+        ("third", 7, {"common_tid": tid(5), "lineage": {"other_promoted_at": 7, "promoted_at": 8}}, NO_POSITION),
+        ("third", 7, {"common_tid": tid(4), "lineage": {"other_promoted_at": 7, "promoted_at": 8}}, Diverged),
+        ("third", 9, {"common_tid": tid(5), "lineage": {"other_promoted_at": 9, "promoted_at": 8}}, BackupError),
     ],
 )
 def test_after_a_pack_a_backup_without_epochs_needs_the_same_timeline(
@@ -101,7 +105,7 @@ def test_after_a_pack_a_backup_without_epochs_needs_the_same_timeline(
 ):
     mocks = mock_names(monkeypatch, source_site, "is_backup_of find_in_cluster describe_lost_change")
     mocks.find_in_cluster.return_value = Presence.PACKED
-    archive, cluster = make_archive(history, promoted=promoted), make_cluster(standing=role)
+    archive, cluster = make_archive(history, promoted=promoted), make_cluster(site_role=role)
     assert attempt(source_site.check_ancestry, archive, cluster, POSITION) == expected
     mocks.is_backup_of.return_value = False
     assert attempt(source_site.check_ancestry, archive, cluster, POSITION) is BackupError
@@ -110,11 +114,11 @@ def test_after_a_pack_a_backup_without_epochs_needs_the_same_timeline(
 @pytest.mark.parametrize(
     ("ancestry", "role", "error", "reason"),
     [
-        (Ancestry.AHEAD, {"following": b"id"}, Unavailable, "Wait"),
+        (Ancestry.AHEAD, {"replication_id": b"id"}, Unavailable, "Wait"),
         (Ancestry.AHEAD, {}, Diverged, "it is another database.* restore the backup"),
-        (Ancestry.DIVERGED, {"following": b"id"}, Diverged, "it is another database"),
-        (Ancestry.DIVERGED, {"takeover": b"id"}, Diverged, "forced failover"),
-        (Ancestry.UNKNOWN, {"following": b"id"}, Diverged, "no epoch in common"),
+        (Ancestry.DIVERGED, {"replication_id": b"id"}, Diverged, "it is another database"),
+        (Ancestry.DIVERGED, {"takeover_id": b"id"}, Diverged, "forced failover"),
+        (Ancestry.UNKNOWN, {"replication_id": b"id"}, Diverged, "no epoch in common"),
     ],
 )
 def test_only_a_lagging_secondary_site_is_worth_waiting_for(monkeypatch, ancestry, role, error, reason):
@@ -122,10 +126,10 @@ def test_only_a_lagging_secondary_site_is_worth_waiting_for(monkeypatch, ancestr
         monkeypatch, source_site, "is_backup_of compare describe_lost_change"
     ).compare.return_value = ancestry
     with pytest.raises(error, match=reason):
-        source_site.check_ancestry(make_archive("own"), make_cluster(standing=role), POSITION)
+        source_site.check_ancestry(make_archive("own"), make_cluster(site_role=role), POSITION)
 
 
-FENCED = {"stopped": True, "common": tid(7)}
+FENCED = {"is_fenced": True, "common_tid": tid(7)}
 
 
 @pytest.mark.parametrize(
@@ -137,17 +141,17 @@ FENCED = {"stopped": True, "common": tid(7)}
         ("own", {}, FENCED, b"", (7, False, False)),
         ("own", FENCED, {}, tid(6), (6, True, True)),
         ("other", FENCED, FENCED, b"", SourceFenced),
-        ("own", {"whole_from": tid(9)}, {}, b"", (9, False, False)),
-        ("own", {"whole_from": tid(10)}, {}, b"", Unavailable),
+        ("own", {"readable_from": tid(9)}, {}, b"", (9, False, False)),
+        ("own", {"readable_from": tid(10)}, {}, b"", Unavailable),
     ],
 )
 def test_the_last_transaction_that_a_run_may_save(monkeypatch, history, first_role, role, filled_to, expected):
     mocks = mock_names(monkeypatch, source_site, "get_clock_and_site_role read_fill_state check_history")
-    mocks.get_clock_and_site_role.return_value = NOW, SiteRole(**first_role)
+    mocks.get_clock_and_site_role.return_value = NOW, pb.SiteRole(**first_role)
     mocks.read_fill_state.return_value = FillState(POSITION, filled_to)
 
     def read():
-        state = source_site.read_source(make_archive(history), make_cluster(standing=role))
+        state = source_site.read_source(make_archive(history), make_cluster(site_role=role))
         assert state.position is mocks.check_history.return_value
         return int.from_bytes(state.last_tid), state.is_withheld, state.is_filling
 

@@ -19,7 +19,6 @@ from raftstorage.ops.backups.writer import Progress
 from raftstorage.proto import storage_pb2 as pb
 from raftstorage.proto.epochs import Epoch, Position
 from raftstorage.proto.periods import WrongPeriod
-from raftstorage.proto.site_role import SiteRole
 from raftstorage.proto.tids import Z64, timestamp_tid
 
 from tests.unit.ops.backups.mocks import NOW, MockClock, attempt, mock_names
@@ -52,7 +51,7 @@ def world(tmp_path, monkeypatch):
 
 def back_up(world, last, *pages, now=NOW, clock=None, position=POSITION, **state):
     """Back up a database whose latest tid is `last`, and return the manifests after each segment and the run."""
-    world.mocks.read_source.return_value = SourceState(tid(last), now, SiteRole(), position, **state)
+    world.mocks.read_source.return_value = SourceState(tid(last), now, pb.SiteRole(), position, **state)
     world.mocks.read_clock_evidence.return_value = clock or ClockEvidence()
     world.read.return_value, manifests, sizes = iter(pages), [], []
     world.done = writer.back_up(

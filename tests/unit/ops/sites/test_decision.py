@@ -10,13 +10,13 @@ from raftstorage.ops.sites.fencing import NotPrimary
 from raftstorage.ops.sites.promote import CatchUpFailed, SourceFilling, SwitchoverSuperseded
 from raftstorage.ops.sites.replicator import SwitchRefused
 from raftstorage.proto.epochs import Position
-from raftstorage.proto.site_role import SiteRole
+from raftstorage.proto.storage_pb2 import SiteRole
 from raftstorage.proto.tids import Z64
 
 MINE, OTHER, TID = b"m" * 16, b"o" * 16, b"t" * 8
 FAILURES = [ClientDisconnected(), SwitchRefused(), NotPrimary("a:1", SiteRole()), SourceFilling()]
 DATA, EMPTY, FILLING = FillState(Position(TID)), FillState(Position(Z64)), FillState(Position(TID), TID)
-FOLLOWING = SiteRole(following=MINE)
+FOLLOWING = SiteRole(replication_id=MINE)
 REFUSED = "UNCONFIRMED SWITCH_REFUSED NOT_PRIMARY FILLING"
 FORCED = "FAIL_OVER FAIL_OVER_FROM_OTHER FAIL_OVER_FROM_OTHER FILLING"
 
@@ -31,12 +31,12 @@ TABLE = [
     (FOLLOWING, EMPTY, "", "EMPTY SWITCH_REFUSED NOT_PRIMARY FILLING"),
     (FOLLOWING, EMPTY, "force", "EMPTY EMPTY EMPTY FILLING"),
     (FOLLOWING, EMPTY, "force gone", FORCED),
-    (SiteRole(following=MINE, complete=1), EMPTY, "", REFUSED),
-    (SiteRole(following=MINE, complete=1), EMPTY, "force", FORCED),
-    (SiteRole(following=OTHER), DATA, "force", "SUPERSEDED"),
-    (SiteRole(stopped=True), DATA, "force", "SUPERSEDED"),
-    (SiteRole(takeover=MINE), DATA, "", "PROMOTED"),
-    (SiteRole(takeover=OTHER), DATA, "force", "PROMOTED_BY_OTHER"),
+    (SiteRole(replication_id=MINE, caught_up_at=1), EMPTY, "", REFUSED),
+    (SiteRole(replication_id=MINE, caught_up_at=1), EMPTY, "force", FORCED),
+    (SiteRole(replication_id=OTHER), DATA, "force", "SUPERSEDED"),
+    (SiteRole(is_fenced=True), DATA, "force", "SUPERSEDED"),
+    (SiteRole(takeover_id=MINE), DATA, "", "PROMOTED"),
+    (SiteRole(takeover_id=OTHER), DATA, "force", "PROMOTED_BY_OTHER"),
 ]
 
 

@@ -85,7 +85,7 @@ def test_a_bucket_with_blobs_and_a_pack(
     site.back_up()
     assert follower.catch_up(refresh=True) == last
     assert site.are_equal()
-    assert get_site_role(site.secondary).complete / 1000 >= tid_to_seconds(last) - 0.001
+    assert get_site_role(site.secondary).caught_up_at / 1000 >= tid_to_seconds(last) - 0.001
     progress = Call("pack_progress", pb.PackProgress())
     wait_for(lambda: site.secondary.read(progress).pack.phase == "done", "the pack to finish")
     with open_database(f"embedded:{tmp_path}/here", blob_dir=str(tmp_path / "others")) as db:
@@ -154,7 +154,7 @@ def test_source_switches_from_nodes_to_backup_and_back(
     live.begin()
     live.catch_up(refresh=True)
     assert site.are_equal()
-    assert get_site_role(site.secondary).lineage.without_ids == without_id
+    assert get_site_role(site.secondary).lineage.ids_differ_until == without_id
 
 
 def test_missing_backup_and_backup_of_another_database(site: BackedUpSite, tmp_path: Path) -> None:

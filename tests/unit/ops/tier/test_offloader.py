@@ -119,5 +119,7 @@ def test_a_secondary_site_offloads_before_it_has_a_consistent_state(site, tmp_pa
     ):
         replicator = Replicator(primary, secondary, site.addresses)
         replicator.begin()
-        replicator.send_update(pb.Stand(reached=pb.Reached(whole_from=next_tid(replicator.catch_up()))))
+        replicator.send_update(
+            pb.SiteRequest(progress=pb.ReplicationProgress(readable_from=next_tid(replicator.catch_up())))
+        )
         assert Offloader(secondary, None, DirectoryStore(store), Settings(0)).run_once().blobs == len(blobs)

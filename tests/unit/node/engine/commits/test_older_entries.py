@@ -21,16 +21,16 @@ def commit(extra):
 
 
 def stand(request):
-    return field(pb.Command.STAND_FIELD_NUMBER, field(pb.StandCommand.STAND_FIELD_NUMBER, request))
+    return field(pb.Command.SITE_FIELD_NUMBER, field(pb.SiteCommand.REQUEST_FIELD_NUMBER, request))
 
 
 def fence(extra):
-    return stand(pb.Stand(stop={"takeover": bytes(16), "site": "there:1"}).SerializeToString() + extra)
+    return stand(pb.SiteRequest(fence={"takeover_id": bytes(16), "site": "there:1"}).SerializeToString() + extra)
 
 
 def follow(extra):
-    request = pb.Follow(following=bytes(16), site="there:1").SerializeToString() + extra
-    return stand(field(pb.Stand.FOLLOW_FIELD_NUMBER, request))
+    request = pb.Follow(replication_id=bytes(16), site="there:1").SerializeToString() + extra
+    return stand(field(pb.SiteRequest.FOLLOW_FIELD_NUMBER, request))
 
 
 def apply(command):

@@ -59,7 +59,7 @@ def test_a_promoted_site_keeps_the_epochs_that_it_has_reached(last, inherited):
     assert not report(engine, SOURCE._replace(last_tid=p64(15)))
     assert not report(engine, SOURCE._replace(epochs=SOURCE.epochs[1:]))
     feed(engine, replicated_commit(last, 1))
-    set_site_role(engine, open=pb.Open(takeover=TAKEOVER))
+    set_site_role(engine, promote=pb.Promote(takeover_id=TAKEOVER))
     write(engine, 30)
     *earlier, own = engine.epochs.position.epochs
     assert ([each.id for each in earlier], own.tid) == (inherited, p64(last))
@@ -81,7 +81,7 @@ def test_nothing_is_stored_while_a_member_is_older():
     engine = start(EPOCHS_LEVEL - 1)
     follow(engine)
     assert report(engine, SOURCE)
-    set_site_role(engine, open=pb.Open(takeover=TAKEOVER))
+    set_site_role(engine, promote=pb.Promote(takeover_id=TAKEOVER))
     assert write(engine, 5).tid
     assert engine.state.store.get("meta", EPOCHS_KEY) is None
 
@@ -93,7 +93,7 @@ def test_copies_of_the_old_primary_continue_from_a_site_that_was_promoted_before
     engine = start(EPOCHS_LEVEL - 1)
     follow(engine)
     feed(engine, replicated_commit(20, 1))
-    set_site_role(engine, open=pb.Open(takeover=TAKEOVER))
+    set_site_role(engine, promote=pb.Promote(takeover_id=TAKEOVER))
     set_level(engine, EPOCHS_LEVEL)
     write(engine, 30)
     packed_copy = SOURCE._replace(pack_steps=1)

@@ -58,7 +58,10 @@ def test_only_a_forced_promotion_skips_oids(level, is_forced):
     engine = MemoryEngine()
     engine.apply(Entry(1, 1, EntryKind.MEMBERSHIP, members(level).encode()))
     follow(engine)
-    set_site_role(engine, open=pb.Open(takeover=TAKEOVER, told=not is_forced, oids=0 if is_forced else 9))
+    set_site_role(
+        engine,
+        promote=pb.Promote(takeover_id=TAKEOVER, is_switchover=not is_forced, next_oid=0 if is_forced else 9),
+    )
     assert (engine.state.next_oid > FAR) == (is_forced and level == OID_SKIP_LEVEL)
 
 
