@@ -39,7 +39,7 @@ def recover(
     use; 70 a write failed.
     """
     with _preserve_ownership(directory), open_for_recovery(directory, accepts_loss=accept_log_loss) as recovery:
-        stopped, history = recovery.stopped, None
+        stopped, timeline_id = recovery.stopped, None
         typer.echo(describe_recovery(directory, stopped), err=as_json)
         if not (yes or dry_run):
             if not sys.stdin.isatty():
@@ -50,24 +50,24 @@ def recover(
                 typer.echo("nothing was changed", err=as_json)
                 return 1
         if not dry_run:
-            history = recovery.recover()
+            timeline_id = recovery.recover()
     if as_json:
-        typer.echo(json.dumps(_as_json(stopped) | {"dry_run": dry_run, "new_history": history}, indent=2))
+        typer.echo(json.dumps(_as_json(stopped) | {"dry_run": dry_run, "new_history": timeline_id}, indent=2))
     elif dry_run:
         typer.echo("dry run: nothing was changed")
     else:
         typer.echo(
-            f"done: the new timeline id is {history}. Start the node as before, or with raftstorage serve "
+            f"done: the new timeline id is {timeline_id}. Start the node as before, or with raftstorage serve "
             f"--dir {quote_argument(directory)}. Other nodes must join with empty directories"
         )
     return 0
 
 
 def _as_json(stopped: StoppedNode) -> dict[str, object]:
-    """Describe the node's state before the recovery. As in `status --json`, `history` is the timeline id."""
+    """Describe the node's state before the recovery, with the keys of `status --json`."""
     return {
         "node_id": stopped.identity.node_id,
-        "history": stopped.membership.history,
+        "history": stopped.membership.timeline_id,
         "last_tid": stopped.last_tid.hex(),
         "last_term": stopped.last_term,
         "last_index": stopped.last_index,
@@ -111,7 +111,7 @@ def describe_recovery(directory: Path, stopped: StoppedNode) -> str:
     newest = "none" if tid == Z64 else f"{tid.hex()}, at {TimeStamp(tid)} UTC"
     lines = [
         f"{directory} belongs to node {identity.node_id} of cluster {identity.cluster_id}",
-        f"timeline id:         {membership.history or 'not assigned yet'}",
+        f"timeline id:         {membership.timeline_id or 'not assigned yet'}",
         f"latest transaction:  {newest}",
         f"last log entry:      term {stopped.last_term}, entry {stopped.last_index}",
         f"other members:       {', '.join(others) or 'none'}",

@@ -36,7 +36,7 @@ class MemberReport(NamedTuple):
     def from_message(cls, sender_id: int, leader: pb.Leader, previous: MemberReport | None = None) -> MemberReport:
         """Return the report in `leader`. `previous` is the same session's last report, or None in a handshake."""
         addresses = {member.node_id: member.address for member in leader.members}
-        timelines = (*leader.past, leader.history)
+        timelines = (*leader.past_timeline_ids, leader.timeline_id)
         was_unconfirmed = previous is None or previous.is_unconfirmed
         is_unconfirmed = leader.is_unconfirmed or (was_unconfirmed and not leader.node_id)
         return cls(sender_id, leader.term, leader.node_id, addresses, timelines, is_unconfirmed)

@@ -29,17 +29,17 @@ class Site(NamedTuple):
     @property
     def origin(self) -> str:
         """The timeline id of the database's first site, which all sites of the database share."""
-        return self.lineage.origin or self.leader.history
+        return self.lineage.origin or self.leader.timeline_id
 
     @property
     def names(self) -> set[str]:
         """All current and earlier ids by which this site knows the database."""
-        return {self.lineage.origin, self.leader.history, *self.leader.past} - {""}
+        return {self.lineage.origin, self.leader.timeline_id, *self.leader.past_timeline_ids} - {""}
 
     @property
     def timeline_ids(self) -> set[str]:
         """The current and earlier timeline ids of this cluster. Other sites of the database have their own."""
-        return {self.leader.history, *self.leader.past} - {""}
+        return {self.leader.timeline_id, *self.leader.past_timeline_ids} - {""}
 
     @property
     def generation(self) -> int:

@@ -103,7 +103,7 @@ def _open_with_saved_cache(
     cluster = make()
     _subscribe_cache(cluster, cache)
     try:
-        cluster.open(timeout=timeout, since=origin.tid, history=origin.timeline, epoch=file.epoch)
+        cluster.open(timeout=timeout, since=origin.tid, timeline_id=origin.timeline, epoch=file.epoch)
         if cluster.cluster_id != origin.cluster_id:
             raise CacheResumeFailed("the file belongs to another cluster")
         if not _has_transaction(cluster, origin.tid):
@@ -149,7 +149,7 @@ class CacheSaver:
                 self._file.close()
 
     def _describe_origin(self) -> tuple[str, str, Callable[[bytes], bytes]]:
-        return self._cluster.cluster_id, self._cluster.history, self._cluster.describe_epoch
+        return self._cluster.cluster_id, self._cluster.timeline_id, self._cluster.describe_epoch
 
     def _run(self) -> None:
         written, interval = self._cache.invalidated_through, SAVE_INTERVAL_SECONDS

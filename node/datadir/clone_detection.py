@@ -1,9 +1,9 @@
 """Detects a stale copy of a data directory, such as a cloned machine or a restored backup.
 
 A stale copy is dangerous because it lacks the votes and acknowledgements that the original has given since. Each
-time a node starts, it therefore appends a random start token to the file `starts` before it connects to any peer.
-The node sends its tokens (`Starts.marks`) in every handshake, and each peer remembers the latest one. A directory
-that lacks the remembered token is a copy, and is refused.
+time a node starts, it therefore appends a random start token to the file `record` before it connects to any peer.
+The node sends its tokens (`RestartRecord.tokens`) in every handshake, and each peer remembers the latest one. A
+directory that lacks the remembered token is a copy, and is refused.
 
 A copy of a node that has not restarted since has all its tokens, and so looks like a restart. The peers tell the
 two apart by whether the previous start still runs; see `Handshaker._check_start`.
@@ -72,7 +72,7 @@ def record_start(
     *,
     durably: bool = True,
     is_server: bool = True,
-) -> pb.Starts | None:
+) -> pb.RestartRecord | None:
     """Append a token for this start and return the updated record, or None if the file cannot be written.
 
     `inode` is the inode of the lock file, or 0 if it is unknown. Pass `durably=False` if no peer will see the
@@ -83,26 +83,30 @@ def record_start(
     path = directory / FILE
     try:
         known = _read(path, files)
-        marks = [*known.marks, _random_token()][-MAX_START_TOKENS:]
-        history, number = known.history or _random_token(), known.number + 1
+        tokens = [*known.tokens, _random_token()][-MAX_START_TOKENS:]
+        series_id, number = known.series_id or _random_token(), known.number + 1
         now = time.time()
         # the clock may have jumped backwards
         times = [*(min(at, now) for at in known.times), now][-MAX_START_TIMES:]
-        follows_crash = is_server and known.number > 0 and known.inode in (0, inode) and not known.stopped
-        planned = [at for at in known.planned if at in times] + [now] * (not follows_crash)
-        starts = pb.Starts(history=history, number=number, marks=marks, inode=inode, times=times, planned=planned)
-        starts.stopped = not is_server
-        (write_durably if durably else _write)(files, path, seal(starts.SerializeToString()))
+        follows_crash = (
+            is_server and known.number > 0 and known.inode in (0, inode) and not known.has_stopped_cleanly
+        )
+        planned = [at for at in known.planned_times if at in times] + [now] * (not follows_crash)
+        record = pb.RestartRecord(
+            series_id=series_id, number=number, tokens=tokens, inode=inode, times=times, planned_times=planned
+        )
+        record.has_stopped_cleanly = not is_server
+        (write_durably if durably else _write)(files, path, seal(record.SerializeToString()))
     except OSError as error:
         # Do not send the old tokens either, because the failed write may have replaced them.
         log.warning("cannot write %s, so a copy of this node would not be detected: %s", path, error)
         return None
-    return starts
+    return record
 
 
 def record_stop(directory: Path, files: SnapshotFiles = SYSTEM_FILES) -> None:
     """Record a clean stop, so that the next start does not count towards a crash loop."""
-    _update(directory, files, pb.Starts(stopped=True), "this stop will be counted as a crash")
+    _update(directory, files, pb.RestartRecord(has_stopped_cleanly=True), "this stop will be counted as a crash")
 
 
 def record_proven_copy(directory: Path) -> None:
@@ -111,7 +115,7 @@ def record_proven_copy(directory: Path) -> None:
     Peers forget a refusal when they restart. A copy that kept trying could reach such a peer before the original.
     A recovery or an embedded open removes the mark, with its `record_start`.
     """
-    _update(directory, SYSTEM_FILES, pb.Starts(is_proven_copy=True), "this copy can be started again")
+    _update(directory, SYSTEM_FILES, pb.RestartRecord(is_proven_copy=True), "this copy can be started again")
 
 
 def is_proven_copy(directory: Path) -> bool:
@@ -121,12 +125,12 @@ def is_proven_copy(directory: Path) -> bool:
         return False
 
 
-def _update(directory: Path, files: SnapshotFiles, change: pb.Starts, effect_of_failure: str) -> None:
+def _update(directory: Path, files: SnapshotFiles, change: pb.RestartRecord, effect_of_failure: str) -> None:
     path = directory / FILE
     try:
-        starts = _read(path, files)
-        starts.MergeFrom(change)
-        write_durably(files, path, seal(starts.SerializeToString()))
+        record = _read(path, files)
+        record.MergeFrom(change)
+        write_durably(files, path, seal(record.SerializeToString()))
     except OSError as error:
         log.warning("cannot write %s, so %s: %s", path, effect_of_failure, error)
 
@@ -139,18 +143,18 @@ def _write(files: SnapshotFiles, path: Path, content: bytes) -> None:
         files.close(descriptor)
 
 
-def _read(path: Path, files: SnapshotFiles) -> pb.Starts:
+def _read(path: Path, files: SnapshotFiles) -> pb.RestartRecord:
     """Read the start record, which is empty if the file is missing or corrupt.
 
     Raises OSError on other failures.
     """
     try:
-        return pb.Starts.FromString(unseal("starts", b"", files.read_all(path)))
+        return pb.RestartRecord.FromString(unseal("starts", b"", files.read_all(path)))
     except FileNotFoundError:
-        return pb.Starts()
+        return pb.RestartRecord()
     except (EngineError, DecodeError):
         log.warning("%s is corrupt and will be recreated", path)
-        return pb.Starts()
+        return pb.RestartRecord()
 
 
 def _random_token() -> int:
@@ -160,16 +164,16 @@ def _random_token() -> int:
 class _LatestStart(NamedTuple):
     """The latest known start of a directory. `rejected_token` is the latest token of a refused copy, or 0."""
 
-    history: int
+    series_id: int
     number: int
     token: int
     rejected_token: int = 0
 
-    def has_diverged_from(self, starts: pb.Starts) -> bool:
-        since = starts.number - self.number
+    def has_diverged_from(self, record: pb.RestartRecord) -> bool:
+        since = record.number - self.number
         # A copy that restarts very often drops its old tokens, but can still be recognised by the rejected token.
-        return self.rejected_token in starts.marks or (
-            0 <= since < len(starts.marks) and starts.marks[-1 - since] != self.token
+        return self.rejected_token in record.tokens or (
+            0 <= since < len(record.tokens) and record.tokens[-1 - since] != self.token
         )
 
 
@@ -188,26 +192,26 @@ class CloneDetector:
         if known := self._latest.get(instance):
             self._latest[instance] = known._replace(rejected_token=token)
 
-    def is_stale(self, instance: str, starts: pb.Starts) -> bool:
+    def is_stale(self, instance: str, record: pb.RestartRecord) -> bool:
         """Return whether the tokens show that another copy of the directory `instance` has run since."""
         known = self._latest.get(instance)
-        if known is None or known.history != starts.history or not starts.marks:
+        if known is None or known.series_id != record.series_id or not record.tokens:
             return False
-        return starts.number < known.number or known.has_diverged_from(starts)
+        return record.number < known.number or known.has_diverged_from(record)
 
-    def accept(self, instance: str, starts: pb.Starts) -> bool:
-        """Return False if `starts` comes from a copy of the directory `instance`.
+    def accept(self, instance: str, record: pb.RestartRecord) -> bool:
+        """Return False if `record` comes from a copy of the directory `instance`.
 
         Otherwise remember it and return True.
         """
-        if not instance or not starts.marks:  # the peer could not write its start tokens
+        if not instance or not record.tokens:  # the peer could not write its start tokens
             return True
-        is_accepted = not self.is_stale(instance, starts)
-        reported = _LatestStart(starts.history, starts.number, starts.marks[-1])
+        is_accepted = not self.is_stale(instance, record)
+        reported = _LatestStart(record.series_id, record.number, record.tokens[-1])
         known = self._latest.pop(instance, reported)
-        if known.history != reported.history:
+        if known.series_id != reported.series_id:
             known = reported
-        stray = reported.token if known.has_diverged_from(starts) else known.rejected_token
+        stray = reported.token if known.has_diverged_from(record) else known.rejected_token
         self._latest[instance] = (reported if is_accepted else known)._replace(rejected_token=stray)
         if len(self._latest) > MAX_TRACKED_DIRECTORIES:
             del self._latest[next(iter(self._latest))]

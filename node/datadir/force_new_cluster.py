@@ -97,7 +97,7 @@ class Recovery:
         identity, before = self.stopped.identity, self.stopped.membership
         # A timeline that has no id is identified by the cluster id. Record the cluster id as a past timeline id,
         # so that the former members can recognise their timeline.
-        before = replace(before, history=before.history or identity.cluster_id)
+        before = replace(before, timeline_id=before.timeline_id or identity.cluster_id)
         after = force_single_member(before, identity.node_id, VERSIONS.level, new_instance())
         # Applying the entry skips oids only at this level, which the only member would reach right afterwards.
         after = replace(after, level=max(after.level, min(OID_SKIP_LEVEL, VERSIONS.level)))
@@ -114,7 +114,7 @@ class Recovery:
         self._wal.record_sequence(self._wal.newest_sequence)
         # Without this record, the next start would detect a copied directory and change the timeline id again.
         record_start(self._directory.path, inode=self._directory.inode, is_server=False)
-        return after.history
+        return after.timeline_id
 
     def _repair_log(self) -> None:
         """Make a log that has lost its tail writable, and let it continue from the database."""

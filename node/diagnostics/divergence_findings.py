@@ -20,7 +20,7 @@ def check_divergence(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
     nodes_by_position: dict[tuple[str, str, int], dict[bytes, set[int]]] = {}
     for reply in list_replies(statuses):
         if digest := reply.applied_history.digest:
-            position = reply.cluster_id, reply.history, reply.applied_history.index
+            position = reply.cluster_id, reply.timeline_id, reply.applied_history.index
             nodes_by_position.setdefault(position, {}).setdefault(digest, set()).add(reply.node_id)
     for (_, _, index), nodes_by_digest in nodes_by_position.items():
         if len(nodes_by_digest) > 1:

@@ -100,8 +100,8 @@ def _timeline_id(reply: pb.StatusReply, statuses: Sequence[NodeStatus]) -> str:
     """Return a node's timeline id. Its leader's id is preferred, because a lagging node's may be outdated."""
     led_by = (reply.cluster_id, reply.leader_id, reply.term)
     leaders = (each for each in list_replies(statuses) if each.role == "leader")
-    names = (each.history for each in leaders if (each.cluster_id, each.node_id, each.term) == led_by)
-    return next(names, reply.history)
+    names = (each.timeline_id for each in leaders if (each.cluster_id, each.node_id, each.term) == led_by)
+    return next(names, reply.timeline_id)
 
 
 def leader_of(statuses: Sequence[NodeStatus]) -> NodeStatus | None:

@@ -182,9 +182,9 @@ class Databases:
     def _skip_oids_on_new_timeline(self, previous: bytes, current: bytes) -> None:
         """If a membership leaves a timeline, skip the oids that the lost end of that timeline may have issued."""
         before, after = Membership.decode(previous) if previous else Membership(), Membership.decode(current)
-        if after.level >= OID_SKIP_LEVEL and after.past and after.history != before.history:
+        if after.level >= OID_SKIP_LEVEL and after.past_timeline_ids and after.timeline_id != before.timeline_id:
             for engine in self.engines.values():
-                engine.state.next_oid = skip_oids(engine.state.next_oid, after.history.encode())
+                engine.state.next_oid = skip_oids(engine.state.next_oid, after.timeline_id.encode())
                 self.batch.add(engine.state, [])
 
     def _stage_catalog_entry(self, entry: Entry) -> ApplyResult:

@@ -82,7 +82,7 @@ def was_abandoned(mine: Membership, leader: LeaderStatus) -> bool:
 
     This happens when the leader's cluster was recovered from another node's directory.
     """
-    return (mine.history or leader.status.cluster_id) in leader.status.given_up
+    return (mine.timeline_id or leader.status.cluster_id) in leader.status.abandoned_timeline_ids
 
 
 def _is_ancestor_timeline(mine: Membership, leader: LeaderStatus) -> bool:
@@ -90,7 +90,7 @@ def _is_ancestor_timeline(mine: Membership, leader: LeaderStatus) -> bool:
 
     This happens, for example, after the cluster was started from a copy of a data directory.
     """
-    return (mine.history or leader.status.cluster_id) in leader.status.past
+    return (mine.timeline_id or leader.status.cluster_id) in leader.status.past_timeline_ids
 
 
 def _is_member(identity: NodeIdentity, mine: Membership, leader: LeaderStatus) -> bool:
@@ -114,10 +114,10 @@ def distrust_reason(identity: NodeIdentity, mine: Membership, applied: int, lead
         return ""  # Trust this leader: an operator has abandoned the other nodes, even if they have more data.
     if _is_ancestor_timeline(mine, leader) and _is_member(identity, mine, leader):
         return ""  # this node will receive the new timeline id through the log
-    if mine.history and theirs.history and mine.history != theirs.history:
+    if mine.timeline_id and theirs.timeline_id and mine.timeline_id != theirs.timeline_id:
         return (
-            f"ignoring the leader at {leader.address}: it has timeline {theirs.history} and this node "
-            f"has {mine.history}, so it is a different database"
+            f"ignoring the leader at {leader.address}: it has timeline {theirs.timeline_id} and this node "
+            f"has {mine.timeline_id}, so it is a different database"
         )
     # The leader's cluster never assigned this node's id. Distrust the leader even if it has since committed more
     # entries than this node.
@@ -142,8 +142,8 @@ def removal_error(
     where = f"{options.directory} belongs to node {identity.node_id}"
     if was_abandoned(mine, leader):
         return DirectoryError(
-            f"{where} on timeline {mine.history or leader.status.cluster_id}, but the cluster was "
-            f"recovered without it as timeline {leader.status.history}, led by {leader.address}. Join "
+            f"{where} on timeline {mine.timeline_id or leader.status.cluster_id}, but the cluster was "
+            f"recovered without it as timeline {leader.status.timeline_id}, led by {leader.address}. Join "
             "with an empty directory, and keep the old directory until you are sure that its data is "
             "not needed"
         )

@@ -52,8 +52,8 @@ def _adopt(archive: Archive, cluster: Cluster, *, dry_run: bool) -> bool:
     if dry_run:
         return is_needed
     if is_needed:  # each timeline numbers its own pack events, and has its own reports
-        history, origin = cluster.history, cluster.site.origin
-        archive.publish(lambda old: replace(old, history=history, origin=origin, packs=0, reported_at=0.0))
+        timeline_id, origin = cluster.timeline_id, cluster.site.origin
+        archive.publish(lambda old: replace(old, timeline_id=timeline_id, origin=origin, packs=0, reported_at=0.0))
     # `status` would otherwise ask for the adoption until the next run, which may be a day later.
     backup_id = archive.manifest.backup[:BACKUP_ID_CHARACTERS]
     for each in list_subscriptions(cluster):

@@ -56,7 +56,7 @@ def require_only_source(archive: Archive, cluster: Cluster) -> None:
 def _find_overtaken_report(archive: Archive, cluster: Cluster) -> Subscription | None:
     """Return a continuous backup's latest report to this cluster, if its manifest records a later report."""
     manifest = archive.manifest
-    if manifest.history != cluster.history:  # another site, which has its own reports, wrote the manifest
+    if manifest.timeline_id != cluster.timeline_id:  # another site, which has its own reports, wrote the manifest
         return None
     # One backup has several names if its jobs reach it by different paths.
     suffix = f" {manifest.backup[:BACKUP_ID_CHARACTERS]}"

@@ -74,7 +74,7 @@ def describe_restored(archive: Archive, point: bytes) -> Outcome:
         parts = (part for part in archive.manifest.restore_chain(point) if part.after < last <= part.last)
         return next(filter(None, (archive.segment(part).find_header(last) for part in parts)), None)
 
-    database_id = get_set_id(archive.store) or archive.manifest.origin or archive.manifest.history
+    database_id = get_set_id(archive.store) or archive.manifest.origin or archive.manifest.timeline_id
     header = archive.read_despite_merges(point, read_header)
     description = header.description.decode(errors="replace") if header else ""
     fields = {"id": database_id, "time": header and format_tid_time(header.tid), "description": description}

@@ -75,7 +75,7 @@ def compare_restore_point(archive: Archive, point: bytes, cluster: Cluster) -> A
         archive.manifest.position.at(archive.last_transaction(point)),
         read_position(cluster),
         partial(find_in_both, archive, cluster),
-        is_same_timeline=archive.manifest.history == cluster.history,
+        is_same_timeline=archive.manifest.timeline_id == cluster.timeline_id,
     )
 
 
@@ -100,13 +100,13 @@ def may_have_collected(cluster: Cluster, since: Position) -> bool:
 
 def timeline_ids(cluster: Cluster) -> set[str]:
     """Return the timeline ids that a backup of this database, from any of its sites, can have."""
-    return {cluster.history, cluster.site.role.history, *cluster.site.names} - {""}
+    return {cluster.timeline_id, cluster.site.role.source_timeline_id, *cluster.site.names} - {""}
 
 
 def is_backup_of(archive: Archive, cluster: Cluster) -> bool:
     """Return whether the backup was made of this database, at any site. The two may have diverged since."""
     manifest = archive.manifest
-    if timeline_ids(cluster) & {manifest.history, manifest.origin}:
+    if timeline_ids(cluster) & {manifest.timeline_id, manifest.origin}:
         return True
     return bool(manifest.recorded.epochs) and manifest.recorded.shares_epoch(read_position(cluster))
 

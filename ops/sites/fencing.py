@@ -45,7 +45,7 @@ def describe_distrust(cluster: Cluster, role: pb.SiteRole) -> str:
     """
     if role.tenant:
         return f"it was stored by {role.tenant!r}, whose roles are limited to single databases"
-    if role.replication_id and not role.history and not is_default_name(cluster.limits.database):
+    if role.replication_id and not role.source_timeline_id and not is_default_name(cluster.limits.database):
         return "nothing was ever replicated from it"
     return ""
 

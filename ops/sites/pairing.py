@@ -109,7 +109,7 @@ class SiteCatalog:
         """Return a named database's timeline and epoch ids, and whether it has ever had a replication source."""
         if is_backup(self.site):
             manifest = self._open_backups().checked_archive(database.id).manifest
-            return manifest.recorded.epoch_ids | ({manifest.history, manifest.origin} - {""}), False
+            return manifest.recorded.epoch_ids | ({manifest.timeline_id, manifest.origin} - {""}), False
         with self._connect(database.location) as cluster:
             if cluster.cluster_id != database.id:
                 raise NoSuchDatabase(f"the database {database.location} was replaced while it was being read")

@@ -46,7 +46,7 @@ _REPAIR = format_command("blobs repair")
 class Owner(NamedTuple):
     """The content of an OWNER object. Sweeps before `first_epoch` were made for an earlier owner, and are void."""
 
-    history: str
+    timeline_id: str
     first_epoch: int
 
 
@@ -78,7 +78,8 @@ class Ownership:
         return owners
 
     def _add_owner(self, generation: int, owner: Owner) -> None:
-        self._create(owner_key(generation), json.dumps(owner._asdict()).encode() + b"\n")
+        fields = {"history": owner.timeline_id, "first_epoch": owner.first_epoch}
+        self._create(owner_key(generation), json.dumps(fields).encode() + b"\n")
 
     def _create(self, key: str, content: bytes) -> None:
         """Create an object unless it exists. The caller reads it back, because another writer may have won."""
@@ -87,7 +88,7 @@ class Ownership:
 
     def _confirm(self) -> pb.TierReply:
         reply = self._cluster.confirm()
-        if not reply.history:
+        if not reply.timeline_id:
             raise ClientDisconnected("the cluster has no timeline id yet, because not all members have connected")
         return reply
 
@@ -137,15 +138,17 @@ class Ownership:
             if not owners:
                 self._require_unused(reply.state)
                 if dry_run:
-                    return epoch, Owner(reply.history, 1)
-                self._add_owner(1, Owner(reply.history, 1))
+                    return epoch, Owner(reply.timeline_id, 1)
+                self._add_owner(1, Owner(reply.timeline_id, 1))
                 owners = self.owners()
-            if not any(owner.history == reply.history for owner in owners):
+            if not any(owner.timeline_id == reply.timeline_id for owner in owners):
                 raise self._foreign_store_error(reply, owners)
             if (halt := self._read(HALT_KEY)) is not None:
                 self._raise_halted(halt.decode(errors="replace").strip(), dry_run)
-            if owners[-1].history != reply.history:
-                conflict = f"timeline {owners[-1].history} has adopted the store, but its previous owner is alive"
+            if owners[-1].timeline_id != reply.timeline_id:
+                conflict = (
+                    f"timeline {owners[-1].timeline_id} has adopted the store, but its previous owner is alive"
+                )
             else:
                 conflict = self._find_foreign_epoch(epoch, dry_run)
             if not conflict:
@@ -204,14 +207,15 @@ class Ownership:
         raise Halted(message)
 
     def _foreign_store_error(self, reply: pb.TierReply, owners: list[Owner]) -> TierError:
-        if any(owner.history in reply.past for owner in owners):
+        if any(owner.timeline_id in reply.past_timeline_ids for owner in owners):
             return TierError(
                 f"the blob store {self._store.name} belongs to the cluster from which this one was restored or "
                 f"recovered. If that cluster is gone for good, run `{_ADOPT}`"
             )
         return TierError(
             f"the blob store {self._store.name} belongs to another cluster (timeline "
-            f"{sanitize_text(owners[-1].history)}, not {reply.history}). Give this cluster a location of its own"
+            f"{sanitize_text(owners[-1].timeline_id)}, not {reply.timeline_id}). Give this cluster "
+            "a location of its own"
         )
 
     def begin_epoch(self) -> Epoch:
@@ -244,7 +248,7 @@ class Ownership:
         reply, owners = self._confirm(), self.owners()
         epoch = Epoch.of(reply.state)
         if owners:
-            if not any(owner.history in (reply.history, *reply.past) for owner in owners):
+            if not any(owner.timeline_id in (reply.timeline_id, *reply.past_timeline_ids) for owner in owners):
                 raise self._foreign_store_error(reply, owners)
         elif not epoch.number:
             self._require_unused(reply.state)
@@ -271,7 +275,7 @@ class Ownership:
         number = max(reply.state.epoch, self._last_listed_epoch()) + 1
         while self._read(epoch_key(number)) is not None:  # the listing may be stale
             number += 1
-        owner = Owner(reply.history, number)
+        owner = Owner(reply.timeline_id, number)
         self._add_owner(generation, owner)
         if self.owners()[generation - 1 :] != [owner]:
             raise TierError(f"another cluster has adopted {self._store.name} at the same time. Stop that cluster")

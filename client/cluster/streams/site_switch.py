@@ -140,7 +140,7 @@ class SiteSwitch:
         # it.
         if mine is not None:
             history.cluster_id = theirs.cluster_id
-            history.timeline_id = theirs.leader.history
+            history.timeline_id = theirs.leader.timeline_id
         where = ",".join(promotion.other.addresses)
         has_ids = theirs.lineage.ids_differ_until <= self.tid_at_arrival
         if (

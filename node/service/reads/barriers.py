@@ -94,7 +94,11 @@ class ReadBarriers:
         """Return a ReadPoint with this node's term and leader, and its timeline: terms repeat after a rollback."""
         node, event = self._driver.node, pb.Event()
         event.read_point.node_id, leader = node.node_id, event.read_point.leader
-        leader.term, leader.node_id, leader.history = node.term, node.leader, node.committed_membership.history
+        leader.term, leader.node_id, leader.timeline_id = (
+            node.term,
+            node.leader,
+            node.committed_membership.timeline_id,
+        )
         return event
 
     def _report_last_tid(self, session: ClientSession, request: pb.ReadBarrier, event: pb.Event) -> pb.Event:

@@ -27,7 +27,7 @@ SENDER, RECEIVER = 1, 2
 CLUSTER_ID = "c" * 32
 ADDRESSES = {SENDER: "127.0.0.1:7001", RECEIVER: "127.0.0.1:7002"}
 INSTANCES = {SENDER: "1" * 32, RECEIVER: "2" * 32}
-TIMELINES = Membership(history="a" * 32, past=("b" * 32,), given_up=("b" * 32,))
+TIMELINES = Membership(timeline_id="a" * 32, past_timeline_ids=("b" * 32,), abandoned_timeline_ids=("b" * 32,))
 
 
 def create_handshaker(node: int) -> Handshaker:
@@ -42,7 +42,7 @@ def create_handshaker(node: int) -> Handshaker:
         on_handshake=lambda hello: None,
         find_link={}.get,
     )
-    handshaker.starts = pb.Starts(history=1, number=2, marks=[3, 4])
+    handshaker.starts = pb.RestartRecord(series_id=1, number=2, tokens=[3, 4])
     return handshaker
 
 

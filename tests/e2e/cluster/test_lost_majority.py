@@ -147,7 +147,7 @@ def test_a_majority_is_lost_and_one_node_recovered(tmp_path: Path) -> None:
         commit(db, *"a" * 1100)
         commit(db, *"abcdef")
         eventually(lambda: cluster.status(2).last_tid == db.lastTransaction(), "the third node to catch up")
-        old = eventually(lambda: cluster.status(2).history, "a timeline id")
+        old = eventually(lambda: cluster.status(2).timeline_id, "a timeline id")
         cluster.kill(2)
         commit(db, "only the lost ones have it")
         for lost in (0, 1):
@@ -159,7 +159,7 @@ def test_a_majority_is_lost_and_one_node_recovered(tmp_path: Path) -> None:
         status, out, err = raftstorage("recover", "--dir", str(path), "--yes")
         assert status == 0, err
         cluster.start(2)
-        new = cluster.status(2).history
+        new = cluster.status(2).timeline_id
         assert new in out
         # The application stayed connected throughout.
         commit(db, "g")
@@ -225,7 +225,7 @@ def test_a_copy_of_one_directory_is_a_backup(tmp_path: Path) -> None:
             _, out, _ = raftstorage("status", "--json", "--cluster", addresses)
             finding = json.loads(out)["findings"][0]
             assert finding["grave"]
-            assert admin_status(f"127.0.0.1:{port}").history in recovered
+            assert admin_status(f"127.0.0.1:{port}").timeline_id in recovered
             assert finding["text"].startswith("2 databases have the same cluster id")
             assert node.stop() == 0
         db.close()

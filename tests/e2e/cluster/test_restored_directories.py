@@ -67,7 +67,7 @@ def test_application_continues_after_all_nodes_are_rolled_back(
     caplog.set_level(logging.WARNING, "raftstorage")
     db = ZODB.DB(ClientStorage(cluster.addresses, wait_timeout=SECONDS))
     write(db, nails=100)
-    before = cluster.status(cluster.leader(SECONDS)).history
+    before = cluster.status(cluster.leader(SECONDS)).timeline_id
     cluster.stop_all()
     for i in range(3):
         copy(cluster, i)
@@ -94,9 +94,9 @@ def test_application_continues_after_all_nodes_are_rolled_back(
 
     def named() -> pb.StatusReply | None:
         status = cluster.status(cluster.leader(SECONDS))
-        return status if status.history != before else None
+        return status if status.timeline_id != before else None
 
-    assert before in eventually(named, "a new timeline id").past
+    assert before in eventually(named, "a new timeline id").past_timeline_ids
     write(db, nails=98)  # the new timeline id does not disconnect clients
     assert read(other)["nails"] == 98
 

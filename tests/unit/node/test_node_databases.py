@@ -74,7 +74,9 @@ def test_databases_have_their_own_objects_history_and_identity(hosting: Hosting,
     assert [len(list(databases[name].storage.iterator())) for name in ("shop", "blog")] == [3, 2]
     clusters = [db.storage.cluster for db in databases.values()]
     assert (
-        len({db.storage.sortKey() for db in databases.values()}) == len({each.history for each in clusters}) == 3
+        len({db.storage.sortKey() for db in databases.values()})
+        == len({each.timeline_id for each in clusters})
+        == 3
     )
     assert {each.host_id for each in clusters} == {clusters[2].cluster_id}
     listed = {each.name: each for each in hosting.catalog.list().databases}

@@ -15,14 +15,19 @@ OPENING = {"cluster_id": "", "is_started": False, "has_pending_addresses": True}
 UNCONFIRMED_OTHER = {"other_tids": (SEEN,), "unconfirmed_ids": (3,)}
 MAJORITY = {"node_id": 1, "members": [{"node_id": node} for node in (1, 2, 3)]}
 RESTORED = {"set_back": True, "leader": MAJORITY}
-RENAMED = {"node_id": 1, "history": "next", "past": ["mine"]}
+RENAMED = {"node_id": 1, "timeline_id": "next", "past_timeline_ids": ["mine"]}
 WITH_LEADER = {"other_tids": (SEEN,), "is_leader_connected": True, "leader_id": 1}
 AHEAD = {"timeline_id": "next", "past_timeline_ids": ["mine"], "other_tids": (SEEN,)}
 
 
 def check(function, client, welcome, expected):
     """Call `function` for a client and a node that agree, except in the given fields."""
-    fields = {"cluster_id": "ours", "node_id": 1, "last_tid": SEEN, "leader": {"node_id": 1, "history": "mine"}}
+    fields = {
+        "cluster_id": "ours",
+        "node_id": 1,
+        "last_tid": SEEN,
+        "leader": {"node_id": 1, "timeline_id": "mine"},
+    }
     arguments = CLIENT._replace(**client), pb.Welcome(**fields | welcome)
     if isinstance(expected, type):
         with pytest.raises(expected):
@@ -71,19 +76,19 @@ def test_a_node_must_be_the_expected_member_of_the_cluster(client, welcome, expe
         ({}, {"leader": {}}, Timeline.SAME),
         ({"timeline_id": ""}, {}, Timeline.SAME),
         ({}, {"leader": RENAMED}, Timeline.RENAMED),
-        ({}, {"leader": RENAMED | {"past": []}}, WrongCluster),
+        ({}, {"leader": RENAMED | {"past_timeline_ids": []}}, WrongCluster),
         ({"other_tids": (SEEN,)}, {"leader": RENAMED}, Timeline.RENAMED),
         ({"other_tids": (SEEN,), "is_leader_connected": True}, {"leader": RENAMED}, WrongCluster),
         ({"other_tids": (SEEN,)}, {"leader": RENAMED | {"node_id": 0}}, WrongCluster),
         # A cluster that has just started from copied directories
         ({"latest": Z64}, {"leader": RENAMED, "last_tid": Z64}, Timeline.RENAMED),
-        ({"latest": Z64}, {"leader": RENAMED | {"past": []}, "last_tid": Z64}, WrongCluster),
+        ({"latest": Z64}, {"leader": RENAMED | {"past_timeline_ids": []}, "last_tid": Z64}, WrongCluster),
         ({}, {"leader": RENAMED, "last_tid": Z64}, WrongCluster),
         (WITH_LEADER, {"leader": RENAMED}, Reconnect),
         (WITH_LEADER | {"leader_id": 2}, {"leader": RENAMED}, WrongCluster),
-        (WITH_LEADER, {"leader": RENAMED | {"past": []}}, WrongCluster),
+        (WITH_LEADER, {"leader": RENAMED | {"past_timeline_ids": []}}, WrongCluster),
         (AHEAD, {}, Reconnect),
-        (AHEAD, {"leader": {"history": "other"}}, WrongCluster),
+        (AHEAD, {"leader": {"timeline_id": "other"}}, WrongCluster),
         (AHEAD, {"set_back": True}, WrongCluster),
         (AHEAD | {"other_tids": ()}, {}, WrongCluster),
         # Rollbacks

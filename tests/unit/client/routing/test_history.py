@@ -12,7 +12,7 @@ from raftstorage.proto import storage_pb2 as pb
 from ZODB.utils import p64
 
 ACCEPT, RECONNECT, ROLL_BACK = Verdict.ACCEPT, Verdict.RECONNECT, Verdict.ROLL_BACK
-RENAMED = {"node_id": 1, "history": "next", "past": ["mine"]}
+RENAMED = {"node_id": 1, "timeline_id": "next", "past_timeline_ids": ["mine"]}
 PACKED = {"packed": p64(30), "last_tid": p64(30), "common_tid": b""}
 
 
@@ -31,7 +31,7 @@ def create_history(state: str) -> ClientHistory:
 
 
 def judge_welcome(fields, after_tid=20, others=()):
-    agreeing = {"cluster_id": "ours", "last_tid": p64(20), "leader": {"node_id": 1, "history": "mine"}}
+    agreeing = {"cluster_id": "ours", "last_tid": p64(20), "leader": {"node_id": 1, "timeline_id": "mine"}}
     contact = Contact("a:1", p64(after_tid), others, is_leader_connected=bool(others))
     return create_history("started").judge_welcome(contact, pb.Welcome(**agreeing | fields))
 
@@ -59,7 +59,7 @@ def test_the_verdict_on_a_welcome(fields, after_tid, verdict, timeline):
     ("fields", "others"),
     [
         pytest.param({"cluster_id": "theirs"}, (), id="another cluster"),
-        pytest.param({"leader": {"history": "theirs"}}, (), id="another timeline"),
+        pytest.param({"leader": {"timeline_id": "theirs"}}, (), id="another timeline"),
         pytest.param({"set_back": True}, [Replica("b:1", applied_tid=p64(20))], id="only this node was reverted"),
     ],
 )

@@ -7,14 +7,14 @@ import pytest
 from raftstorage.client.routing.sites import Site
 from raftstorage.proto import storage_pb2 as pb
 
-RECOVERED = {"history": "b", "past": ["a"], "given_up": ["a"]}
+RECOVERED = {"timeline_id": "b", "past_timeline_ids": ["a"], "abandoned_timeline_ids": ["a"]}
 #: What a node reports at each stage of a cluster's life, oldest first.
 REPORTS = {
     "joining": pb.Leader(),
-    "first timeline": pb.Leader(history="a"),
+    "first timeline": pb.Leader(timeline_id="a"),
     "recovered": pb.Leader(**RECOVERED),
     "fenced": pb.Leader(**RECOVERED, site_role={"is_fenced": True}),
-    "promoted after a restore": pb.Leader(history="c", site_role={"lineage": {"promoted_at": 5}}),
+    "promoted after a restore": pb.Leader(timeline_id="c", site_role={"lineage": {"promoted_at": 5}}),
 }
 
 
@@ -25,6 +25,6 @@ def test_a_lagging_node_never_replaces_a_newer_report(count):
         assert reduce(Site.newer_of, order) == sites[-1]
 
 
-@pytest.mark.parametrize("other", [Site("other", pb.Leader()), Site("cluster", pb.Leader(history="new"))])
+@pytest.mark.parametrize("other", [Site("other", pb.Leader()), Site("cluster", pb.Leader(timeline_id="new"))])
 def test_another_cluster_or_a_new_timeline_replaces_a_report(other):
     assert Site("cluster", REPORTS["recovered"]).newer_of(other) == other

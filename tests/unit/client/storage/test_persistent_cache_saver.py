@@ -53,7 +53,7 @@ def test_a_file_is_used_only_if_its_transaction_is_in_the_same_cluster(
 def saver(monkeypatch):
     for name in ("threading", "atexit", "time"):
         monkeypatch.setattr(persistent_cache, name, Mock())
-    return CacheSaver(Mock(), RecordCache(), Mock(cluster_id="ours", history="mine"))
+    return CacheSaver(Mock(), RecordCache(), Mock(cluster_id="ours", timeline_id="mine"))
 
 
 @pytest.mark.parametrize(

@@ -33,7 +33,7 @@ def new_disk(seed: int = 0) -> ModelDisk:
     return disk
 
 
-def started(disk: ModelDisk, node: Path = NODE) -> pb.Starts:
+def started(disk: ModelDisk, node: Path = NODE) -> pb.RestartRecord:
     found = record_start(node, disk)
     assert found is not None
     return found
@@ -67,7 +67,7 @@ def test_only_a_server_that_did_not_stop_has_crashed(events: str, crashes: int, 
         else:
             starts = record_start(NODE, disk, inode, is_server=event == "serve")
     assert starts is not None
-    assert len(set(starts.times) - set(starts.planned)) == crashes
+    assert len(set(starts.times) - set(starts.planned_times)) == crashes
 
 
 def test_the_latest_start_times_are_kept() -> None:
@@ -96,7 +96,7 @@ def test_a_node_that_was_never_copied_is_never_refused() -> None:
         rng = random.Random(seed)
         disk = new_disk(seed)
         peers = [CloneDetector() for _ in range(3)]
-        late = pb.Starts()
+        late = pb.RestartRecord()
         for _ in range(40):
             failing = rng.choice(STEPS) if rng.random() < 0.2 else "nothing"
             disk.fails = lambda step, failing=failing: errno.EIO if step.startswith(failing) else 0  # type: ignore[misc]
@@ -108,7 +108,7 @@ def test_a_node_that_was_never_copied_is_never_refused() -> None:
                 tokens = None
             else:
                 for peer in rng.sample(peers, rng.choice((0, 0, 1, 2, 3))):
-                    assert peer.accept(INSTANCE, tokens or pb.Starts()), seed
+                    assert peer.accept(INSTANCE, tokens or pb.RestartRecord()), seed
                     if rng.random() < 0.1:
                         peer.accept(INSTANCE, late)  # the sender has exited, so the result is unused
             late = tokens or late
@@ -163,7 +163,7 @@ def test_the_number_of_tracked_directories_is_bounded(monkeypatch: pytest.Monkey
     monkeypatch.setattr(clone_detection, "MAX_TRACKED_DIRECTORIES", 5)
     disk, peer = new_disk(), CloneDetector()
     for number in range(20):
-        assert len(started(disk).marks) <= 4
+        assert len(started(disk).tokens) <= 4
         assert peer.accept(f"{number:032x}", started(disk))
     assert len(peer._latest) == 5
 

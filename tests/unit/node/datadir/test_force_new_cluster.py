@@ -38,8 +38,8 @@ VOTERS = Membership(
     tuple(Member(node, address=f"n{node}:1", instance=str(node) * 32, version=4) for node in (1, 2, 3)),
     highest_id=5,
     level=4,
-    history=HISTORY,
-    past=("b" * 32,),
+    timeline_id=HISTORY,
+    past_timeline_ids=("b" * 32,),
 )
 JOINT = apply_change(VOTERS, Change(remove=frozenset({1}), add=(Member(6, address="n6:1", version=4),)))
 LEARNING = replace(VOTERS, members=(replace(VOTERS.members[0], role=MemberRole.LEARNER), *VOTERS.members[1:]))
@@ -139,11 +139,11 @@ def test_all_of_the_nodes_data_is_recovered(
         (Member(1, address="n1:1", version=VERSIONS.level),),
         highest_id=membership.highest_id,
         level=OID_SKIP_LEVEL,
-        history=name,
-        past=("b" * 32, HISTORY),
-        given_up=("b" * 32, HISTORY),
+        timeline_id=name,
+        past_timeline_ids=("b" * 32, HISTORY),
+        abandoned_timeline_ids=("b" * 32, HISTORY),
     )
-    assert name not in after.past
+    assert name not in after.past_timeline_ids
     assert transactions(path) == [1, 3, 4, 5, 6, 7, 8, 9]
     kept = json.loads((path / "node.json").read_text())
     assert (kept["node_id"], kept["members"], kept["wants_vote"], kept["replaces"]) == (1, {}, False, 0)
@@ -158,7 +158,7 @@ def test_initial_members_without_a_membership_entry_do_not_come_back(tmp_path: P
         assert recovery.stopped.membership == Membership.initial(INITIAL_MEMBERS)
         recovery.recover()
     after = latest_membership(path)
-    assert (after.ids, after.highest_id, after.past) == ({1}, 3, (CLUSTER,))
+    assert (after.ids, after.highest_id, after.past_timeline_ids) == ({1}, 3, (CLUSTER,))
     assert transactions(path) == [1, 2, 3, 4]
 
 
@@ -198,7 +198,7 @@ def test_recovery_is_atomic_across_a_crash(tmp_path: Path) -> None:
         seen.append(latest_membership(crashed))
         shutil.rmtree(crashed)
     assert seen[:-1] == [VOTERS] * (len(seen) - 1)
-    assert (seen[-1].ids, seen[-1].history) == ({1}, name)
+    assert (seen[-1].ids, seen[-1].timeline_id) == ({1}, name)
 
 
 @pytest.mark.integration
@@ -249,7 +249,7 @@ def test_nothing_changes_without_confirmation(tmp_path: Path, capsys: pytest.Cap
     assert "2 entries at the end of the log" in captured.out
     assert latest_membership(path) == VOTERS
     assert main(["recover", "--dir", str(path), "--yes"]) == 0
-    assert latest_membership(path).history in capsys.readouterr().out
+    assert latest_membership(path).timeline_id in capsys.readouterr().out
 
 
 def test_a_dry_run_and_a_recovery_report_json(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -261,7 +261,7 @@ def test_a_dry_run_and_a_recovery_report_json(tmp_path: Path, capsys: pytest.Cap
     assert main(["recover", "--dir", str(path), "--yes", "--json"]) == 0
     assert json.loads(capsys.readouterr().out) == preview | {
         "dry_run": False,
-        "new_history": latest_membership(path).history,
+        "new_history": latest_membership(path).timeline_id,
     }
 
 

@@ -51,9 +51,9 @@ def event_summaries(seen: Overview) -> list[tuple[str, str, list[int]]]:
 
 def test_the_timeline_is_shown_only_if_the_nodes_agree() -> None:
     statuses = [make_status(1), make_status(2, leader=2)]
-    statuses[0].reply.history = statuses[1].reply.history = "a1"
+    statuses[0].reply.timeline_id = statuses[1].reply.timeline_id = "a1"
     assert build_overview(statuses, NOW).timeline == "a1"
-    statuses[1].reply.history = "b2"
+    statuses[1].reply.timeline_id = "b2"
     assert build_overview(statuses, NOW).timeline == ""
 
 

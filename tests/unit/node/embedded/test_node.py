@@ -89,7 +89,7 @@ def test_a_copy_of_a_database_gets_its_own_timeline(db_address: str, tmp_path: P
         with closing(ClientStorage(where)) as storage:
             commit_new(storage, b"data")
         with closing(ClientStorage(where)) as storage:
-            return storage.cluster.history
+            return storage.cluster.timeline_id
 
     ClientStorage(db_address).close()
     copy = shutil.copytree(directory(db_address), tmp_path / "copy")

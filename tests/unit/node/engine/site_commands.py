@@ -19,7 +19,7 @@ def set_site_role(engine: StoreEngine, **fields: Any) -> ApplyResult:
 
 
 def follow(engine: StoreEngine, replication_id: bytes = FOLLOWING, site: str = "there:1") -> ApplyResult:
-    return set_site_role(engine, follow=pb.Follow(replication_id=replication_id, site=site, history="h"))
+    return set_site_role(engine, follow=pb.Follow(replication_id=replication_id, site=site, timeline_id="h"))
 
 
 def replicated_commit(

@@ -23,15 +23,21 @@ OWN, OTHER = "a" * 32, "b" * 32
 def leading(
     *members: pb.MemberStatus,
     committed: int = 9,
-    history: str = "",
-    past: Sequence[str] = (),
+    timeline_id: str = "",
+    past_timeline_ids: Sequence[str] = (),
     recovered: bool = True,
 ) -> LeaderStatus:
     """Return a leader's status. Without `recovered`, a timeline change means that the leader started from a
     copy.
     """
-    abandoned = past if recovered else ()
-    status = pb.StatusReply(cluster_id="c", commit_index=committed, history=history, past=past, given_up=abandoned)
+    abandoned = past_timeline_ids if recovered else ()
+    status = pb.StatusReply(
+        cluster_id="c",
+        commit_index=committed,
+        timeline_id=timeline_id,
+        past_timeline_ids=past_timeline_ids,
+        abandoned_timeline_ids=abandoned,
+    )
     return LeaderStatus("l:1", status, members)
 
 
@@ -204,27 +210,35 @@ def test_members_are_dialled_at_the_addresses_that_the_leader_reports(
     ("leader", "own", "message"),
     [
         (leading(), "", "removed from the cluster"),
-        (leading(history=OWN), OWN, "removed from the cluster"),
-        (leading(history=OTHER, past=[OWN]), OWN, "was recovered without it"),
+        (leading(timeline_id=OWN), OWN, "removed from the cluster"),
+        (leading(timeline_id=OTHER, past_timeline_ids=[OWN]), OWN, "was recovered without it"),
         (
-            leading(history=OTHER, past=[OWN], committed=8),
+            leading(timeline_id=OTHER, past_timeline_ids=[OWN], committed=8),
             OWN,
             "was recovered without it",
         ),  # regardless of what was lost with the other nodes
         # the timeline had no id
-        (leading(history=OTHER, past=["c"]), "", "timeline c, but the cluster was recovered"),
+        (leading(timeline_id=OTHER, past_timeline_ids=["c"]), "", "timeline c, but the cluster was recovered"),
         (
-            leading(pb.MemberStatus(node_id=1), history=OTHER, past=[OWN]),
+            leading(pb.MemberStatus(node_id=1), timeline_id=OTHER, past_timeline_ids=[OWN]),
             OWN,
             "was recovered without it",
         ),  # recovered from a copy of this node
         # the node will catch up
-        (leading(pb.MemberStatus(node_id=1, instance="own"), history=OTHER, past=[OWN]), OWN, ""),
-        (leading(history=OTHER, past=[OWN], recovered=False), OWN, ""),  # an old copy of a single-node cluster
-        (leading(pb.MemberStatus(node_id=1), history=OTHER, past=[OWN], recovered=False), OWN, ""),
-        (leading(history=OTHER), OWN, ""),  # bootstrapped again with the same cluster id
+        (leading(pb.MemberStatus(node_id=1, instance="own"), timeline_id=OTHER, past_timeline_ids=[OWN]), OWN, ""),
+        (
+            leading(timeline_id=OTHER, past_timeline_ids=[OWN], recovered=False),
+            OWN,
+            "",
+        ),  # an old copy of a single-node cluster
+        (
+            leading(pb.MemberStatus(node_id=1), timeline_id=OTHER, past_timeline_ids=[OWN], recovered=False),
+            OWN,
+            "",
+        ),
+        (leading(timeline_id=OTHER), OWN, ""),  # bootstrapped again with the same cluster id
         (leading(committed=8), "", ""),  # the same, without a timeline id yet
-        (leading(committed=8, history=OWN), OWN, ""),  # restored from an older copy
+        (leading(committed=8, timeline_id=OWN), OWN, ""),  # restored from an older copy
     ],
 )
 def test_a_different_database_cannot_remove_a_node(
@@ -242,7 +256,7 @@ def test_a_different_database_cannot_remove_a_node(
     monkeypatch.setattr(discovery, "identify_nodes", nodes_at)
     monkeypatch.setattr(discovery, "DISCOVERY_INTERVAL_SECONDS", 0.0)
     driver = ScriptedDriver([(), (), ()], was_removed=False)
-    driver.membership = Membership((Member(1, address="a:1"),), highest_id=1, history=own)
+    driver.membership = Membership((Member(1, address="a:1"),), highest_id=1, timeline_id=own)
     options, identity = NodeOptions(0, tmp_path, listen="a:1", join=["b:1"]), NodeIdentity("c", 1, {}, "own")
     members = SimpleNamespace(addresses=lambda: {1: "a:1"})
     with pytest.raises(DirectoryError if message else ScriptEnded, match=message or "^$"):
@@ -258,15 +272,15 @@ def test_abandoned_members_exit_before_they_elect_their_own_leader(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, leads: bool
 ) -> None:
     """They exit in the first round, unless their own leader is up, in which case the recovery was a mistake."""
-    own = leading(pb.MemberStatus(node_id=1, instance="own"), history=OWN)
+    own = leading(pb.MemberStatus(node_id=1, instance="own"), timeline_id=OWN)
 
     async def find_leaders(addresses: Sequence[str], cluster_id: str) -> list[LeaderStatus]:
-        return [leading(history=OTHER, past=[OWN]), *([own] if leads else [])]
+        return [leading(timeline_id=OTHER, past_timeline_ids=[OWN]), *([own] if leads else [])]
 
     monkeypatch.setattr(discovery, "find_leaders", find_leaders)
     monkeypatch.setattr(discovery, "DISCOVERY_INTERVAL_SECONDS", 0.0)
     driver = ScriptedDriver([(), None, None], was_removed=False)
-    driver.membership = Membership((Member(1, address="a:1"),), highest_id=1, history=OWN)
+    driver.membership = Membership((Member(1, address="a:1"),), highest_id=1, timeline_id=OWN)
     options, identity = NodeOptions(0, tmp_path, listen="a:1", join=["b:1"]), NodeIdentity("c", 1, {}, "own")
     members = SimpleNamespace(addresses=lambda: {1: "a:1"})
     with pytest.raises(
@@ -282,7 +296,7 @@ def test_abandoned_members_exit_before_they_elect_their_own_leader(
 @pytest.mark.parametrize(("highest", "message"), [(3, "has never had a node 4"), (4, "^$"), (0, "^$")])
 def test_a_leader_that_never_knew_a_node_has_not_removed_it(highest: int, message: str) -> None:
     """Node 1 was restored to when it was the only member, and has since committed more than the others."""
-    leader = leading(pb.MemberStatus(node_id=1), committed=99, history=OWN)
+    leader = leading(pb.MemberStatus(node_id=1), committed=99, timeline_id=OWN)
     leader.status.highest_id = highest
-    mine = Membership((Member(4, address="d:1"),), highest_id=4, history=OWN)
+    mine = Membership((Member(4, address="d:1"),), highest_id=4, timeline_id=OWN)
     assert re.search(message, discovery.distrust_reason(NodeIdentity("c", 4, {}, "own"), mine, 9, leader))

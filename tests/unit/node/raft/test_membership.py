@@ -232,19 +232,22 @@ def test_timelines_are_remembered_and_only_a_forced_cluster_abandons_them() -> N
         start_timeline(replace(BEGIN, level=TIMELINE_FEATURE_LEVEL - 1), "a")
     first = force_single_member(BEGIN, 2, TIMELINE_FEATURE_LEVEL, "a")
     assert first.members == (Member(2, VOTER, "two:1", version=TIMELINE_FEATURE_LEVEL),)
-    assert (first.highest_id, first.level, first.past) == (4, TIMELINE_FEATURE_LEVEL, ())
-    second = apply_change(first, Change(history="b"))
+    assert (first.highest_id, first.level, first.past_timeline_ids) == (4, TIMELINE_FEATURE_LEVEL, ())
+    second = apply_change(first, Change(timeline_id="b"))
     forced = force_single_member(second, 7, TIMELINE_FEATURE_LEVEL, "c")
     assert (forced.voters, forced.highest_id) == (nodes(7), 7)
-    latest = apply_change(forced, Change(history="d"))
-    assert [(each.history, each.past, each.given_up) for each in (second, forced, latest)] == [
+    latest = apply_change(forced, Change(timeline_id="d"))
+    assert [
+        (each.timeline_id, each.past_timeline_ids, each.abandoned_timeline_ids)
+        for each in (second, forced, latest)
+    ] == [
         ("b", ("a",), ()),
         ("c", ("a", "b"), ("a", "b")),
         ("d", ("a", "b", "c"), ("a", "b")),
     ]
     assert Membership.decode(latest.encode()) == latest
     past = tuple(map(str, range(MAX_PAST_TIMELINES)))
-    assert start_timeline(replace(latest, past=past), "e").past == (*past[1:], "d")
+    assert start_timeline(replace(latest, past_timeline_ids=past), "e").past_timeline_ids == (*past[1:], "d")
 
 
 def test_the_encoding_matches_format_1() -> None:

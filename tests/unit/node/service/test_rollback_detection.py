@@ -99,16 +99,18 @@ async def test_an_unverified_session_cannot_write() -> None:
 @run
 async def test_a_client_of_another_timeline_is_rejected_with_both_ids() -> None:
     async with world() as env:
-        env.driver.membership = replace(Membership.initial((1,)), history="b" * 32, past=("a" * 32,))
-        assert (await env.connect().hello()).welcome.leader.history == "", (
+        env.driver.membership = replace(
+            Membership.initial((1,)), timeline_id="b" * 32, past_timeline_ids=("a" * 32,)
+        )
+        assert (await env.connect().hello()).welcome.leader.timeline_id == "", (
             "an uncommitted timeline id must not be announced"
         )
         env.driver.committed_membership = env.driver.membership
         env.service._on_membership_committed()
         for seen in ("", "a" * 32, "b" * 32):
-            leader = (await env.connect().hello(history=seen)).welcome.leader
-            assert (leader.history, list(leader.past)) == ("b" * 32, ["a" * 32])
-        failure = (await env.connect().hello(history="c" * 32)).failure
+            leader = (await env.connect().hello(timeline_id=seen)).welcome.leader
+            assert (leader.timeline_id, list(leader.past_timeline_ids)) == ("b" * 32, ["a" * 32])
+        failure = (await env.connect().hello(timeline_id="c" * 32)).failure
         assert failure.reason == pb.WRONG_CLUSTER
         assert "b" * 32 in failure.message
         assert "c" * 32 in failure.message

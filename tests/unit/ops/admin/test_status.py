@@ -353,12 +353,12 @@ def test_a_healthy_cluster_has_no_findings() -> None:
 
 
 def with_history(
-    status: NodeStatus, history: str, *past: str, alone: bool = False, recovered: bool = True
+    status: NodeStatus, timeline_id: str, *past: str, alone: bool = False, recovered: bool = True
 ) -> NodeStatus:
     assert status.reply is not None
-    status.reply.history = history
-    status.reply.past.extend(past)
-    status.reply.given_up.extend(past if recovered else ())
+    status.reply.timeline_id = timeline_id
+    status.reply.past_timeline_ids.extend(past)
+    status.reply.abandoned_timeline_ids.extend(past if recovered else ())
     if alone:
         del status.reply.peers[:]
     return status

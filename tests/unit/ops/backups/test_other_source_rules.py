@@ -24,20 +24,20 @@ from tests.unit.ops.backups.segments import make_archive, tid
         pytest.param({"name": "another backup"}, {}, False, id="another backup's report"),
         pytest.param({"time": NOW - 1}, {}, False, id="a new leader with a slow clock"),
         pytest.param({}, {"later_report": {"time": NOW}}, False, id="a report during the check"),
-        pytest.param({}, {"history": "other"}, False, id="another site's manifest"),
+        pytest.param({}, {"timeline_id": "other"}, False, id="another site's manifest"),
         pytest.param({}, {"age": 240}, False, id="the other copy is gone"),
         pytest.param({}, {"age": -30}, False, id="a manifest from the future"),
     ],
 )
 def test_when_a_job_waits_for_another_copy(tmp_path, monkeypatch, report, situation, must_wait):
-    archive = make_archive(tmp_path, 2, history="own", database_time=NOW, reported_at=NOW)
+    archive = make_archive(tmp_path, 2, timeline_id="own", database_time=NOW, reported_at=NOW)
     name = f"location {archive.manifest.backup[:BACKUP_ID_CHARACTERS]}"
     first = Subscription(name, archive.manifest.last, NOW - 80, 0, 0, "", interval=5)._replace(**report)
     mocks = mock_names(monkeypatch, other_source, "list_subscriptions get_clock_and_site_role report_refusal")
     mocks.list_subscriptions.side_effect = [first], [first._replace(**situation.get("later_report", {}))]
     mocks.get_clock_and_site_role.return_value = NOW + situation.get("age", 0), None
     with pytest.raises(OtherSource) if must_wait else nullcontext():
-        require_only_source(archive, Mock(history=situation.get("history", "own")))
+        require_only_source(archive, Mock(timeline_id=situation.get("timeline_id", "own")))
     assert mocks.report_refusal.called == (must_wait and not first.refusal)
 
 

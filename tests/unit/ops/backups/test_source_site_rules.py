@@ -20,13 +20,13 @@ POSITION = Position(tid(9))
 
 
 def make_cluster(**leader):
-    return SimpleNamespace(history="own", site=Site("id", pb.Leader(history="own", **leader)))
+    return SimpleNamespace(timeline_id="own", site=Site("id", pb.Leader(timeline_id="own", **leader)))
 
 
-def make_archive(history, **fields):
+def make_archive(timeline_id, **fields):
     """Return a mock of a backup that ends with the transaction 5."""
     parts = [SegmentInfo("segment", Z64, tid(5), Z64, 0, 0, "", 0, 0, 0)]
-    manifest = Manifest("id", history=history, parts=parts, **fields)
+    manifest = Manifest("id", timeline_id=timeline_id, parts=parts, **fields)
     return SimpleNamespace(manifest=manifest, store=SimpleNamespace(name="location"))
 
 
@@ -55,12 +55,12 @@ def test_a_backup_is_only_as_current_as_its_source(role, is_withheld, complete_a
     assert warning in state.describe_lag() and bool(warning) == bool(state.describe_lag())
 
 
-RECOVERED = {"past": ["old"], "given_up": ["old"], "members": [{}, {}]}
-ALONE = {"past": ["old"], "members": [{}, {"learner": True}]}
+RECOVERED = {"past_timeline_ids": ["old"], "abandoned_timeline_ids": ["old"], "members": [{}, {}]}
+ALONE = {"past_timeline_ids": ["old"], "members": [{}, {"learner": True}]}
 
 
 @pytest.mark.parametrize(
-    ("history", "fields", "leader", "expected"),
+    ("timeline_id", "fields", "leader", "expected"),
     [
         ("old", {}, RECOVERED, True),
         ("own", {}, RECOVERED, False),
@@ -71,18 +71,26 @@ ALONE = {"past": ["old"], "members": [{}, {"learner": True}]}
         ("old", {"refuses_copies": True}, ALONE, True),
         ("old", {"refuses_copies": False}, ALONE, False),
         ("old", {"refuses_copies": True}, ALONE | {"members": [{}, {}]}, False),
-        ("old", {}, RECOVERED | {"past": ["older", "old"], "given_up": ["older"]}, False),
+        (
+            "old",
+            {},
+            RECOVERED | {"past_timeline_ids": ["older", "old"], "abandoned_timeline_ids": ["older"]},
+            False,
+        ),
         ("secondary", {"origin": "old"}, RECOVERED, True),
         ("secondary", {"origin": "own"}, RECOVERED, False),
         ("secondary", {"origin": "old"}, ALONE, False),
     ],
 )
-def test_the_clusters_that_must_adopt_a_backup(history, fields, leader, expected):
-    assert source_site.needs_adoption(make_archive(history, **fields).manifest, make_cluster(**leader)) is expected
+def test_the_clusters_that_must_adopt_a_backup(timeline_id, fields, leader, expected):
+    assert (
+        source_site.needs_adoption(make_archive(timeline_id, **fields).manifest, make_cluster(**leader))
+        is expected
+    )
 
 
 @pytest.mark.parametrize(
-    ("history", "promoted", "role", "expected"),
+    ("timeline_id", "promoted", "role", "expected"),
     [
         ("own", 9, {}, NO_POSITION),
         ("first", 0, {"replication_id": b"id", "lineage": {"origin": "first"}}, NO_POSITION),
@@ -101,11 +109,11 @@ def test_the_clusters_that_must_adopt_a_backup(history, fields, leader, expected
     ],
 )
 def test_after_a_pack_a_backup_without_epochs_needs_the_same_timeline(
-    monkeypatch, history, promoted, role, expected
+    monkeypatch, timeline_id, promoted, role, expected
 ):
     mocks = mock_names(monkeypatch, source_site, "is_backup_of find_in_cluster describe_lost_change")
     mocks.find_in_cluster.return_value = Presence.PACKED
-    archive, cluster = make_archive(history, promoted=promoted), make_cluster(site_role=role)
+    archive, cluster = make_archive(timeline_id, promoted=promoted), make_cluster(site_role=role)
     assert attempt(source_site.check_ancestry, archive, cluster, POSITION) == expected
     mocks.is_backup_of.return_value = False
     assert attempt(source_site.check_ancestry, archive, cluster, POSITION) is BackupError
@@ -133,7 +141,7 @@ FENCED = {"is_fenced": True, "common_tid": tid(7)}
 
 
 @pytest.mark.parametrize(
-    ("history", "first_role", "role", "filled_to", "expected"),
+    ("timeline_id", "first_role", "role", "filled_to", "expected"),
     [
         ("other", {}, {}, b"", (9, False, False)),
         ("own", {}, {}, tid(9), (9, False, True)),
@@ -145,13 +153,13 @@ FENCED = {"is_fenced": True, "common_tid": tid(7)}
         ("own", {"readable_from": tid(10)}, {}, b"", Unavailable),
     ],
 )
-def test_the_last_transaction_that_a_run_may_save(monkeypatch, history, first_role, role, filled_to, expected):
+def test_the_last_transaction_that_a_run_may_save(monkeypatch, timeline_id, first_role, role, filled_to, expected):
     mocks = mock_names(monkeypatch, source_site, "get_clock_and_site_role read_fill_state check_history")
     mocks.get_clock_and_site_role.return_value = NOW, pb.SiteRole(**first_role)
     mocks.read_fill_state.return_value = FillState(POSITION, filled_to)
 
     def read():
-        state = source_site.read_source(make_archive(history), make_cluster(site_role=role))
+        state = source_site.read_source(make_archive(timeline_id), make_cluster(site_role=role))
         assert state.position is mocks.check_history.return_value
         return int.from_bytes(state.last_tid), state.is_withheld, state.is_filling
 

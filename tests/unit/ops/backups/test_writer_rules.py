@@ -43,7 +43,7 @@ def world(tmp_path, monkeypatch):
     marks = mock_names(monkeypatch, gc_marker, "is_or_was_marked has_mark")
     marks.is_or_was_marked.return_value = marks.has_mark.return_value = False
     mocks.read_position.return_value = mocks.check_history.return_value = POSITION
-    cluster = Mock(history="own", site=Site("id", pb.Leader(history="own")))
+    cluster = Mock(timeline_id="own", site=Site("id", pb.Leader(timeline_id="own")))
     MockClock(monkeypatch, writer)
     archive, read = Archive(DirectoryStore(tmp_path)), mocks.TransactionReader.return_value.pages
     return SimpleNamespace(mocks=mocks, marks=marks, cluster=cluster, archive=archive, read=read)
@@ -89,8 +89,8 @@ def test_a_segment_has_the_records_and_the_packs_in_their_order(world):
     assert world.done == Progress(tid(3), 2, 3, 1, part.size + 4)
     assert world.done.add_counts(world.done) == Progress(tid(3), 4, 6, 2, 2 * part.size + 8)
     assert (manifest.packs, manifest.recorded, manifest.refuses_copies) == (3, POSITION.at(tid(3), 3), True)
-    for history, packs_after in ("own", 3), ("another site", 0):
-        update_manifest(archive, history=history)
+    for timeline_id, packs_after in ("own", 3), ("another site", 0):
+        update_manifest(archive, timeline_id=timeline_id)
         begin = int.from_bytes(archive.manifest.last) + 1
         assert back_up(world, begin, make_page(begin))[0].recorded.pack_steps == 3
         world.read.assert_called_with(tid(begin), tid(begin), packs_after=packs_after)
@@ -152,7 +152,7 @@ def test_an_idle_run_publishes_a_manifest_only_for_a_change(world, change, field
     assert (new.number, field and getattr(new, field)) == (old.number + bool(field), value)
 
 
-@pytest.mark.parametrize("stale", [{"history": "other"}, {"database_time": 0.0}, {"recorded": Position()}])
+@pytest.mark.parametrize("stale", [{"timeline_id": "other"}, {"database_time": 0.0}, {"recorded": Position()}])
 def test_an_idle_run_corrects_what_another_site_or_release_has_recorded(world, stale):
     (old,) = back_up(world, 2, make_page(2))
     update_manifest(world.archive, **stale)
@@ -219,7 +219,7 @@ def test_a_segment_that_was_read_across_a_rollback_is_not_published(world, monke
 def test_a_segment_is_rebuilt_only_if_no_pack_has_removed_more(
     world, tmp_path, restorable_from, before, during, is_rebuilt
 ):
-    archive = make_archive(tmp_path, 2, 2, history="own", packs=7)
+    archive = make_archive(tmp_path, 2, 2, timeline_id="own", packs=7)
     lost = replace(archive.manifest.parts[1], restorable_from=tid(restorable_from))
     world.read.side_effect = [iter([make_page(packed=tid(before))]), iter([make_page(3, 4, packed=tid(during))])]
     found = writer.rebuild_segment(archive, world.cluster, lost)

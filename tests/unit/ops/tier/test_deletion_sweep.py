@@ -59,7 +59,7 @@ class MockCluster:
 
     def query(self):
         state = pb.TierState(epoch=self.epoch.number, token=self.epoch.token)
-        return pb.TierReply(state=state, history="timeline", clock=int(self.world.now * 1000))
+        return pb.TierReply(state=state, timeline_id="timeline", clock=int(self.world.now * 1000))
 
     confirm = query
 

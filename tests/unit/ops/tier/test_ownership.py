@@ -19,7 +19,7 @@ def test_blobs_without_an_owner_are_not_claimed(site, store):
 
 def test_a_store_is_not_claimed_without_a_timeline_id(site, tier, store):
     reply = tier.confirm()
-    reply.history, tier.confirm = "", lambda: reply  # mocks a cluster whose members have not all connected
+    reply.timeline_id, tier.confirm = "", lambda: reply  # mocks a cluster whose members have not all connected
     with pytest.raises(ClientDisconnected, match="no timeline id"):
         Ownership(tier, store).begin_epoch()
     assert not site.files()

@@ -21,12 +21,14 @@ class Rig:
 
     def __init__(self, path, epoch, epochs, owners=("own",), others=()):
         self.path, self.store = path, DirectoryStore(path)
-        self.reply = pb.TierReply(history="own", past=["ancestor"], state={"epoch": epoch, "token": TOKEN})
+        self.reply = pb.TierReply(
+            timeline_id="own", past_timeline_ids=["ancestor"], state={"epoch": epoch, "token": TOKEN}
+        )
         self.cluster = Mock(confirm=Mock(return_value=self.reply), query=lambda: self.reply, begin=self._begin)
         self.ownership = Ownership(self.cluster, self.store)
         files = {epoch_key(number): content for number, content in epochs.items()} | dict.fromkeys(others, b"x")
-        for number, history in enumerate(owners, 1):
-            files[owner_key(number)] = json.dumps({"history": history, "first_epoch": 1}).encode()
+        for number, timeline_id in enumerate(owners, 1):
+            files[owner_key(number)] = json.dumps({"history": timeline_id, "first_epoch": 1}).encode()
         for name, content in files.items():
             (path / name).parent.mkdir(exist_ok=True)
             (path / name).write_bytes(content)
@@ -92,7 +94,7 @@ def test_an_empty_store_is_claimed_from_the_first_epoch(tmp_path):
 
 def test_an_epoch_that_this_cluster_began_during_a_check_is_not_vetoed(tmp_path):
     rig = Rig(tmp_path, 2, {1: OWN, 2: OWN})
-    rig.cluster.confirm.side_effect = [pb.TierReply(history="own", state={"epoch": 1, "token": TOKEN})] + [
+    rig.cluster.confirm.side_effect = [pb.TierReply(timeline_id="own", state={"epoch": 1, "token": TOKEN})] + [
         rig.reply
     ] * 2
     assert rig.ownership.check()[0].number == 2 and not rig.list_new_files()

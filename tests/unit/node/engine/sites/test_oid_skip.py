@@ -23,7 +23,7 @@ at_both_levels = pytest.mark.parametrize("level", [OID_SKIP_LEVEL - 1, OID_SKIP_
 
 
 def members(level):
-    return replace(Membership.initial({1: "a:1"}), level=level, history="a" * 32)
+    return replace(Membership.initial({1: "a:1"}), level=level, timeline_id="a" * 32)
 
 
 def test_skips_differ_and_stay_within_the_limit():
