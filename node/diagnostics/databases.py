@@ -45,7 +45,11 @@ def summarize_databases(statuses: Sequence[NodeStatus]) -> list[DatabaseSummary]
 
 
 def _summarize(database: pb.DatabaseStatus, clients: int, now: float) -> DatabaseSummary:
-    backups = [copy.complete for copy in database.copies if is_usable_backup(copy, database.last_tid)]
+    backups = [
+        subscriber.caught_up_at
+        for subscriber in database.subscribers
+        if is_usable_backup(subscriber, database.last_tid)
+    ]
     return DatabaseSummary(
         database,
         clients,

@@ -9,12 +9,12 @@ from raftstorage.node.diagnostics.status import NodeStatus, find_current_reply, 
 from raftstorage.proto.addresses import is_embedded, join_database
 from raftstorage.proto.commands import ANY_ADDRESS, format_command
 from raftstorage.proto.databases import is_default_name
-from raftstorage.proto.settings.upkeep import BACKUP_TRY, FOLLOW, OFFLOAD
+from raftstorage.proto.settings.upkeep import FOLLOW, OFFLOAD, TEST_RESTORE
 
 #: The chart's component of each job whose pods have another name.
 _COMPONENTS = {OFFLOAD: "offloader", FOLLOW: "follower"}
 #: The command of each job that has another name.
-_COMMANDS = {OFFLOAD: "blobs offload", BACKUP_TRY: "backup try", "restore": "restore --initial"}
+_COMMANDS = {OFFLOAD: "blobs offload", TEST_RESTORE: "backup try", "restore": "restore --initial"}
 
 
 @dataclass(frozen=True, slots=True)

@@ -67,11 +67,11 @@ def _describe_late_backups(statuses: Sequence[NodeStatus]) -> Iterator[str]:
         return
     now, ages = cluster_time(leader), dict[str, float]()
     for database in list_databases(leader):
-        for copy in database.copies:
-            lacks_commits = copy.tid < database.last_tid and not database.filled_to
-            is_late = 0 < copy.late_at < now and not is_subscriber_overdue(copy, now)
-            if lacks_commits and is_late and is_usable_backup(copy, database.last_tid):
-                ages[database.name or DEFAULT_DATABASE] = now - copy.complete
+        for subscriber in database.subscribers:
+            lacks_commits = subscriber.tid < database.last_tid and not database.filled_to
+            is_late = 0 < subscriber.late_at < now and not is_subscriber_overdue(subscriber, now)
+            if lacks_commits and is_late and is_usable_backup(subscriber, database.last_tid):
+                ages[database.name or DEFAULT_DATABASE] = now - subscriber.caught_up_at
     if ages:
         yield (
             f"a backup of {format_names(sorted(ages))} lacks the commits of the last "

@@ -8,7 +8,6 @@ from dataclasses import dataclass
 from operator import itemgetter
 from typing import NamedTuple
 
-from raftstorage.node.diagnostics.copies import CopySummary, summarize_copies
 from raftstorage.node.diagnostics.databases import DatabaseSummary, hide_empty_default, summarize_databases
 from raftstorage.node.diagnostics.finding import Finding
 from raftstorage.node.diagnostics.findings import Health, assess_health, diagnose
@@ -25,6 +24,7 @@ from raftstorage.node.diagnostics.status import (
     has_quorum,
     list_replies,
 )
+from raftstorage.node.diagnostics.subscribers import SubscriberSummary, summarize_subscribers
 from raftstorage.proto import admin_pb2 as pb
 from raftstorage.proto.util.text import format_duration, format_size
 
@@ -192,19 +192,21 @@ def _describe_leadership(statuses: Sequence[NodeStatus]) -> str:
 
 def _format_backups(source: pb.StatusReply) -> list[list[str]]:
     """Return the cells of each backup, in the order of BACKUP_COLUMNS."""
-    summaries = summarize_copies(list_databases(source))
+    summaries = summarize_subscribers(list_databases(source))
     return [_format_backup(each, cluster_time(source)) for each in summaries if not each.is_site]
 
 
-def _format_backup(backup: CopySummary, now: float) -> list[str]:
-    copy = backup.merge()
-    age = format_duration(now - copy.complete) if backup.has_state else "initial copy started"
-    outcome = "failed" if copy.problem else f"took {format_duration(copy.seconds)}"
+def _format_backup(backup: SubscriberSummary, now: float) -> list[str]:
+    subscriber = backup.merge()
+    age = format_duration(now - subscriber.caught_up_at) if backup.has_state else "initial copy started"
+    outcome = (
+        "failed" if subscriber.test_restore_problem else f"took {format_duration(subscriber.test_restore_seconds)}"
+    )
     return [
-        copy.name or HIDDEN_ADDRESS,
-        "missing" if copy.missing else age,
-        f"{format_duration(now - copy.tried)} ago, {outcome}" if copy.tried else "never",
-        f"{format_duration(now - copy.image_time)} ago" if copy.image_time else NO_VALUE,
+        subscriber.name or HIDDEN_ADDRESS,
+        "missing" if subscriber.missing else age,
+        f"{format_duration(now - subscriber.tested_at)} ago, {outcome}" if subscriber.tested_at else "never",
+        f"{format_duration(now - subscriber.image_time)} ago" if subscriber.image_time else NO_VALUE,
     ]
 
 

@@ -38,7 +38,7 @@ from raftstorage.node.replica.lag import Lag
 from raftstorage.node.rpc.x509 import earliest_expiry
 from raftstorage.node.versions import VERSIONS
 from raftstorage.proto.admin_pb2 import Installation, Validity
-from raftstorage.proto.settings.upkeep import BACKUP_TRY, CONTINUOUS_JOBS, OFFLOAD, PACK, RESTORE, VERIFY
+from raftstorage.proto.settings.upkeep import CONTINUOUS_JOBS, OFFLOAD, PACK, RESTORE, TEST_RESTORE, VERIFY
 from raftstorage.proto.transport.tls import Access, TlsFiles
 
 if TYPE_CHECKING:
@@ -389,7 +389,7 @@ class NodeMetrics:
 
     def watch_jobs(self, is_failing: Callable[[str], bool]) -> None:
         """Export which jobs fail. `is_failing` is called in the HTTP thread."""
-        for job in (OFFLOAD, PACK, VERIFY, BACKUP_TRY, RESTORE):
+        for job in (OFFLOAD, PACK, VERIFY, TEST_RESTORE, RESTORE):
             self._job_failing.labels(job).set_function(partial(is_failing, job))
 
     def watch_starts(self, starts: Sequence[float], planned: Sequence[float]) -> None:

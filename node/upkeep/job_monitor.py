@@ -13,7 +13,7 @@ from raftstorage.node.options import NodeOptions
 from raftstorage.node.service.initial_restore import find_restore_refusal
 from raftstorage.node.upkeep.facts import list_unpacked
 from raftstorage.node.upkeep.job_timers import JobTimers
-from raftstorage.proto.settings.upkeep import BACKUP_TRY, OFFLOAD, PACK, RESTORE, VERIFY, parse_separate_jobs
+from raftstorage.proto.settings.upkeep import OFFLOAD, PACK, RESTORE, TEST_RESTORE, VERIFY, parse_separate_jobs
 from raftstorage.proto.util.text import format_duration
 
 #: How often the history is read for the metrics.
@@ -36,9 +36,9 @@ class JobMonitor:
         self._databases = databases
         self._now = now
         self._is_leader = is_leader
-        self._timers = JobTimers(options.directory, self._ages.keys() & {VERIFY, BACKUP_TRY}, now)
+        self._timers = JobTimers(options.directory, self._ages.keys() & {VERIFY, TEST_RESTORE}, now)
         if set(self._list_test_restore_times()) != {0}:  # no backup is waiting for its first test restore
-            self._timers.reset(BACKUP_TRY)
+            self._timers.reset(TEST_RESTORE)
         self._unpacked: list[str] = []
 
     async def run(self) -> None:
@@ -80,7 +80,7 @@ class JobMonitor:
             )
             effect = "Applications get that data, and no backup starts in a new location"
             yield format_problem(f"the restore was refused, because {refusal}. {effect}", advice)
-        for job in filter(self._is_late, (VERIFY, BACKUP_TRY) if self._is_leader() else ()):
+        for job in filter(self._is_late, (VERIFY, TEST_RESTORE) if self._is_leader() else ()):
             text = f"the {job} job has not finished for more than {format_duration(self._ages[job])}"
             advice = self._adviser.check_job_log(job)
             if job == VERIFY:
@@ -91,7 +91,7 @@ class JobMonitor:
         return find_restore_refusal(self._databases, self._options) if self._is_leader() else ""
 
     def _is_late(self, job: str) -> bool:
-        if job not in (VERIFY, BACKUP_TRY) or job not in self._ages:
+        if job not in (VERIFY, TEST_RESTORE) or job not in self._ages:
             return False
         if job == VERIFY:  # a follower may only have been down during the last run
             return self._is_leader() and self._timers.read_seconds(job) > self._ages[job]
@@ -101,12 +101,12 @@ class JobMonitor:
         """Return the seconds since the last test restore or else on its timer, or 0 if no backup has data."""
         if not (times := self._list_test_restore_times()):
             return 0.0
-        return self._now() - max(times) if any(times) else self._timers.read_seconds(BACKUP_TRY)
+        return self._now() - max(times) if any(times) else self._timers.read_seconds(TEST_RESTORE)
 
     def _list_test_restore_times(self) -> list[float]:
         """Return the time of the last test restore, or 0, for each backup that has data."""
         return [
-            each.tried / 1000
+            each.tested_at / 1000
             for engine in list(self._databases.engines.values())
             for each in list(engine.subscriptions.by_name.values())
             if any(each.tid) and is_saved_by_job([each], engine.last_tid)

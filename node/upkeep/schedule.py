@@ -19,12 +19,12 @@ from raftstorage.proto.admin_pb2 import UpkeepJob, UpkeepSettings, UpkeepState
 from raftstorage.proto.settings.node_flags import NodeFlags
 from raftstorage.proto.settings.upkeep import (
     BACKUP,
-    BACKUP_TRY,
     IDLE_STATE,
     MAX_TIME_RATE,
     OFFLOAD,
     PACK,
     PRUNE,
+    TEST_RESTORE,
     UNRESOLVED,
     VERIFY,
     is_option_relevant,
@@ -87,7 +87,7 @@ JOBS = {
         "backup-keep", location_option="backup", deletes_by=("backup-keep", "backup"), follows_backup=True
     ),
     VERIFY: JobKind("verify-every", has_interval=True, runs_at_any_site=True),
-    BACKUP_TRY: JobKind("backup-try-every", has_interval=True, location_option="backup", follows_backup=True),
+    TEST_RESTORE: JobKind("backup-try-every", has_interval=True, location_option="backup", follows_backup=True),
 }
 
 
@@ -271,7 +271,7 @@ class Schedule:
         for name, kind in JOBS.items():
             if self._is_set_anywhere(kind.option, seen):
                 job, location = previous.get(name), self._settings.get(kind.location_option, "")
-                if name == BACKUP_TRY and job is not None and job.last_success and seen.is_backup_untested:
+                if name == TEST_RESTORE and job is not None and job.last_success and seen.is_backup_untested:
                     job = UpkeepJob(name=name, location=job.location, since=seen.now)  # it tested another backup
                 if job is None or not (location in ("", job.location) or location.endswith(UNRESOLVED)):
                     job = UpkeepJob(name=name, location=location, since=seen.now)

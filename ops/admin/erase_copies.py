@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from raftstorage.proto import admin_pb2 as pb
 from raftstorage.proto.databases import format_names
-from raftstorage.proto.settings.upkeep import BACKUP_TRY
+from raftstorage.proto.settings.upkeep import TEST_RESTORE
 from raftstorage.proto.sites import SITE_SUBSCRIBER_PREFIX
 
 #: What follows the location in a backup's subscriber name: the directory of a named database, and the backup's id.
@@ -47,7 +47,7 @@ def _list_known_copies(status: pb.StatusReply) -> Iterator[UntouchedCopy]:
         if "backup-image" in options:
             yield UntouchedCopy("image", backup, "base images have what the backup had when they were made")
     locations = [backup]
-    for name in dict.fromkeys(copy.name for database in status.databases for copy in database.copies):
+    for name in dict.fromkeys(each.name for database in status.databases for each in database.subscribers):
         if name.startswith(SITE_SUBSCRIBER_PREFIX):
             yield UntouchedCopy("site", name.removeprefix(SITE_SUBSCRIBER_PREFIX), "drop and erase there too")
             continue
@@ -58,7 +58,7 @@ def _list_known_copies(status: pb.StatusReply) -> Iterator[UntouchedCopy]:
             yield UntouchedCopy("backup", location, "with its base images, until the retention of its own prunes")
     for site in sorted({database.followed.site for database in status.databases} - {""}):
         yield UntouchedCopy("site", site, "drop and erase there too")
-    if BACKUP_TRY in status.installation.separate_jobs:
+    if TEST_RESTORE in status.installation.separate_jobs:
         yield UntouchedCopy("test-restore", "a job outside the nodes", "until it ends, if it is running")
     if status.HasField("tier"):
         note = "offloaded blobs stay until two sweeps, by default 30 days apart, have found them unused"

@@ -35,14 +35,14 @@ from raftstorage.ops.backups.images import (
 )
 from raftstorage.ops.backups.private_node import PrivateNode, PrivateNodeFailed
 from raftstorage.ops.backups.restore import (
-    TRIAL_PREFIX,
+    TEST_RESTORE_PREFIX,
     RestoreResult,
     estimate_bytes,
     replay_transactions,
     require_last,
 )
+from raftstorage.ops.backups.restore_reports import record_image
 from raftstorage.ops.backups.restore_targets import track_source
-from raftstorage.ops.backups.trial_reports import record_image
 from raftstorage.ops.output.errors import CommandError, require_node
 from raftstorage.ops.supervision import is_supervised, report_error, report_notice, report_transfer
 from raftstorage.proto import storage_pb2 as pb
@@ -82,7 +82,7 @@ class ImageBuilder:
         self._failure: Exception | None = None
 
     def __enter__(self) -> Self:
-        self._work = tempfile.TemporaryDirectory(prefix=TRIAL_PREFIX)
+        self._work = tempfile.TemporaryDirectory(prefix=TEST_RESTORE_PREFIX)
         self._path = Path(self._work.name, "node")
         try:
             self._sources = self._select_sources()

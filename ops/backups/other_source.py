@@ -63,5 +63,5 @@ def _find_overtaken_report(archive: Archive, cluster: Cluster) -> Subscription |
     reports = [each for each in list_subscriptions(cluster) if each.name.endswith(suffix)]
     if not any(0 < each.interval <= MAX_CONTINUOUS_INTERVAL_SECONDS for each in reports):
         return None
-    latest = max(reports, key=lambda each: each.time)
-    return latest if manifest.reported_at > latest.time + MAX_CLOCK_STEP_SECONDS else None
+    latest = max(reports, key=lambda each: each.reported_at)
+    return latest if manifest.reported_at > latest.reported_at + MAX_CLOCK_STEP_SECONDS else None

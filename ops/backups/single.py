@@ -19,7 +19,7 @@ from raftstorage.ops.backups.images import find_image_damage
 from raftstorage.ops.backups.prune import Preview
 from raftstorage.ops.backups.reads import track_reads
 from raftstorage.ops.backups.restore import RestoreResult, run_test_restore
-from raftstorage.ops.backups.trial_reports import record_test_restore
+from raftstorage.ops.backups.restore_reports import record_test_restore
 from raftstorage.ops.backups.writer import Progress
 from raftstorage.ops.output.errors import CommandError
 from raftstorage.ops.output.progress import track_count

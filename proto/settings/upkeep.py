@@ -9,7 +9,7 @@ from collections.abc import Collection, Iterable, Mapping
 from raftstorage.proto.databases import CHECK_DATABASES, DEFAULT_DATABASE
 from raftstorage.proto.util.text import parse_duration
 
-BACKUP, OFFLOAD, PACK, PRUNE, VERIFY, BACKUP_TRY = "backup", "offload", "pack", "prune", "verify", "backup-try"
+BACKUP, OFFLOAD, PACK, PRUNE, VERIFY, TEST_RESTORE = "backup", "offload", "pack", "prune", "verify", "backup-try"
 #: The initial restore, which nodes never run themselves.
 RESTORE = "restore"
 #: The replicator of a secondary site. Unlike the other jobs, it runs on every node.
@@ -84,7 +84,7 @@ def parse_separate_jobs(values: Iterable[str]) -> dict[str, float]:
     for value in values:
         name, has_age, age = value.partition("=")
         jobs[name] = parse_duration(age, "d") if has_age else 0.0
-        if not (name in (PACK, VERIFY, BACKUP_TRY) and jobs[name] if has_age else name in CONTINUOUS_JOBS):
+        if not (name in (PACK, VERIFY, TEST_RESTORE) and jobs[name] if has_age else name in CONTINUOUS_JOBS):
             raise ValueError(
                 f"invalid job {value!r}: name a continuous job ({', '.join(CONTINUOUS_JOBS)}), or a periodic job "
                 "(pack, verify, backup-try) and the time after which it is overdue, as in pack=9d"

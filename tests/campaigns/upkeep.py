@@ -114,7 +114,7 @@ class Site(ExitStack):
         return self.catalog.list().databases[1]
 
     def wait_for_backup(self, tid):
-        wait_for(lambda: any(each.tid >= tid for each in self.shop().copies), "the backup")
+        wait_for(lambda: any(each.tid >= tid for each in self.shop().subscribers), "the backup")
 
     def measure_recovery(self):
         """Wait until the backup has a commit that began after this call. Returns the seconds and that commit."""

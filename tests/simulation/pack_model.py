@@ -103,7 +103,7 @@ class PackModel:
     def _pack(self, command: pb.PackCommand) -> None:
         tid = min(command.tid, self._last)
         for copied, moved in self.subscribers.values():
-            if command.since and moved >= command.since:
+            if command.active_since and moved >= command.active_since:
                 tid = min(tid, copied)
         again = tid == self.pack.tid and command.collect and not self.pack.collect
         if tid > (self.pack.tid or Z64) or again:

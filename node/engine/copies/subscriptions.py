@@ -74,7 +74,7 @@ class Subscriptions:
             subscription.CopyFrom(existing)
         if command.HasField("owner"):
             subscription.owner.CopyFrom(command.owner)
-        match request.WhichOneof("news"):
+        match request.WhichOneof("action"):
             case "tid":
                 if len(request.tid) != 8 or request.tid > self._state.last_tid:
                     return ApplyResult(
@@ -86,16 +86,16 @@ class Subscriptions:
                         rejection=f"cannot subscribe: there are already {MAX_SUBSCRIPTIONS} subscriptions",
                     )
                 if existing is None or request.tid != existing.tid or request.tid == self._state.last_tid:
-                    subscription.moved = stamp
-                if request.tid == Z64 or request.tid >= subscription.missed:
-                    subscription.missed = b""
-                subscription.complete = self._complete_until(request.tid, existing, stamp)
-                subscription.tid, subscription.time = request.tid, stamp
+                    subscription.advanced_at = stamp
+                if request.tid == Z64 or request.tid >= subscription.missed_pack_tid:
+                    subscription.missed_pack_tid = b""
+                subscription.caught_up_at = self._complete_until(request.tid, existing, stamp)
+                subscription.tid, subscription.reported_at = request.tid, stamp
                 subscription.missing, subscription.refusal = False, pb.Delay.NONE
                 if self._state.supports_level(SUBSCRIBER_INTERVAL_LEVEL):
                     subscription.interval = request.interval
                 if self._state.supports_level(OTHER_DATABASES_LEVEL):
-                    subscription.is_unchosen = request.is_unchosen
+                    subscription.is_database_implicit = request.is_database_implicit
                 if self._state.supports_level(FIRST_RUN_LEVEL):
                     subscription.is_first_run = request.is_first_run
             case "missing" if self._state.supports_level(BACKUP_STATUS_LEVEL):
@@ -109,13 +109,13 @@ class Subscriptions:
                     subscription.delay.CopyFrom(pb.Delay(cause=request.delay.cause, seconds=request.delay.seconds))
                 else:
                     subscription.refusal = request.refusal
-            case "trial":
+            case "test_restore":
                 if existing is None:
                     return ApplyResult(index, rejection=f"there is no subscription named {request.name!r}")
-                subscription.trial.CopyFrom(request.trial)
-                subscription.trial.problem = request.trial.problem[:MAX_PROBLEM_LENGTH]
-                subscription.tried = stamp
-            case "ends":
+                subscription.test_restore.CopyFrom(request.test_restore)
+                subscription.test_restore.problem = request.test_restore.problem[:MAX_PROBLEM_LENGTH]
+                subscription.tested_at = stamp
+            case "unsubscribe":
                 remaining = {name: each for name, each in self.by_name.items() if name != request.name}
                 self.by_name = remaining
                 changes.append(("packing", _subscription_key(request.name), None))
@@ -151,7 +151,7 @@ class Subscriptions:
         following = tid
         if tid >= self._state.pack.tid:
             following = next(self._state.store.scan("transactions", next_tid(tid)))[0]
-        before = existing.complete if existing is not None and existing.tid <= tid else 0
+        before = existing.caught_up_at if existing is not None and existing.tid <= tid else 0
         return max(before, min(stamp, int(tid_to_seconds(following) * 1000)))
 
     def _store_subscription(self, subscription: pb.Subscription, changes: list[Change]) -> None:
@@ -166,13 +166,18 @@ class Subscriptions:
 
     # ---- effects of packs ----------------------------------------------------------------------------
 
-    def pack_limit(self, tid: bytes, since: int) -> bytes:
+    def pack_limit(self, tid: bytes, active_since: int) -> bytes:
         """Return the tid that a pack may advance to: `tid`, or the position of the slowest active subscriber.
 
-        A subscriber is active if it has made progress since the time `since`. If `since` is 0, all subscribers are
-        ignored.
+        A subscriber is active if it has made progress since the time `active_since`. If `active_since` is 0, all
+        subscribers are ignored.
         """
-        return min([tid, *(each.tid for each in self.by_name.values() if since and each.moved >= since)])
+        return min(
+            [
+                tid,
+                *(each.tid for each in self.by_name.values() if active_since and each.advanced_at >= active_since),
+            ]
+        )
 
     def defer_pack(self, command: pb.PackCommand, requested_tid: bytes, changes: list[Change]) -> None:
         """Update `waiting_pack` after a pack that may have stopped short of `requested_tid`.
@@ -215,7 +220,7 @@ class Subscriptions:
             if subscriber.tid < tid:
                 subscription = pb.Subscription()
                 subscription.CopyFrom(subscriber)
-                subscription.missed = tid
+                subscription.missed_pack_tid = tid
                 self._store_subscription(subscription, changes)
 
     def record_event(self, event: pb.PackEvent, changes: list[Change]) -> None:

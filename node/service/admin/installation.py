@@ -12,7 +12,7 @@ saved only `shop`, then `never_succeeded` is `["backup"]` and `unsaved` is `["bl
 
 from __future__ import annotations
 
-from raftstorage.node.diagnostics.backups import is_saved_by_job, list_copies
+from raftstorage.node.diagnostics.backups import is_saved_by_job, list_subscribers
 from raftstorage.node.engine.databases import Databases
 from raftstorage.node.engine.engine import Engine
 from raftstorage.node.options import NodeOptions
@@ -62,7 +62,7 @@ def _list_unsaved_databases(databases: Databases) -> list[str]:
     has_saved_any = False
     unsaved_with_data, unsaved_empty = [], []
     for number, engine in _copy_engines(databases).items():
-        subscribers = list_copies(engine.subscriptions.by_name.values())
+        subscribers = list_subscribers(engine.subscriptions.by_name.values())
         if is_saved_by_job(subscribers, engine.last_tid):
             has_saved_any = True
             continue

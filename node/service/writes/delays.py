@@ -30,12 +30,12 @@ def find_held_jobs(
     is_resolved = is_finished and not engine.is_unchanged_copy
     if delay.cause and not (is_resolved or role.replication_id or role.is_fenced):  # only the primary site packs
         yield HeldJob(job=PACK, cause=delay.cause, seconds=delay.seconds, is_advisory=is_finished)
-    awaited = {each.name for each in packing.awaited}
+    awaited = {each.name for each in packing.awaited_subscribers}
     for each in engine.subscriptions.by_name.values():
         name = redact(each, caller).name
         if (
             each.name in awaited
-            and (lag := tid_to_seconds(packing.wanted) - each.complete / 1000) > MAX_DELAY_SECONDS
+            and (lag := tid_to_seconds(packing.requested_tid) - each.caught_up_at / 1000) > MAX_DELAY_SECONDS
         ):
             yield HeldJob(job=PACK, cause=pb.Delay.SUBSCRIBER, seconds=lag, subscriber=name)
         if each.delay.cause:

@@ -23,9 +23,9 @@ def redact(subscription: pb.Subscription, caller: Caller) -> pb.Subscription:
     shown = pb.Subscription.FromString(subscription.SerializeToString())
     is_site = shown.name.startswith(SITE_SUBSCRIBER_PREFIX)
     shown.name = f"{SITE_SUBSCRIBER_PREFIX}of the operator" if is_site else "backup of the operator"
-    if shown.trial.problem:
-        shown.trial.problem = "the operator can see the reason"
-    shown.trial.ClearField("image_problem")  # an image has all databases, so it is the operator's concern
+    if shown.test_restore.problem:
+        shown.test_restore.problem = "the operator can see the reason"
+    shown.test_restore.ClearField("image_problem")  # an image has all databases, so it is the operator's concern
     return shown
 
 
@@ -34,9 +34,9 @@ def pack_reply(engine: Engine, responder: Responder) -> Callable[[pb.Event], Non
     caller = responder.session.caller
 
     def reply(event: pb.Event) -> None:
-        if event.pack.awaited:
+        if event.pack.awaited_subscribers:
             event = pb.Event.FromString(event.SerializeToString())  # other callers may get the same event
-            for each in event.pack.awaited:
+            for each in event.pack.awaited_subscribers:
                 subscription = engine.subscriptions.by_name.get(each.name)
                 each.name = redact(subscription, caller).name if subscription else ""
         responder(event)

@@ -462,7 +462,7 @@ class Backup(Operation):
             raise OperationFailed(f"the further blob is not backed up: {''.join(errors)}") from None
 
     def _has_saved(self, stage: Stage, tid: bytes) -> bool:
-        return any(copy.tid >= tid for copy in stage.cluster.read_leader_status().copies)
+        return any(copy.tid >= tid for copy in stage.cluster.read_leader_status().subscribers)
 
     def check(self, stage: Stage) -> Effect:
         self._check_site(stage)

@@ -37,7 +37,7 @@ def measure_pauses(release: Release) -> Iterator[None]:
 
     def read_backup_position() -> None:
         (database,) = (each for each in catalog.list().databases if each.name == DEFAULT_DATABASE)
-        for backup in database.copies:
+        for backup in database.subscribers:
             advances.setdefault(backup.tid, time.monotonic())
 
     def wait_for_backup() -> None:

@@ -83,7 +83,7 @@ def wait_for_backup(release: Release) -> None:
 
     def is_saved() -> bool:
         databases = Catalog(release.service(), client_access(release.fetch_tls())).list().databases
-        return all(any(copy.tid == each.last_tid for copy in each.copies) for each in databases)
+        return all(any(copy.tid == each.last_tid for copy in each.subscribers) for each in databases)
 
     eventually(is_saved, f"the backup of {release.name}")
 

@@ -179,7 +179,7 @@ class Rollouts:
         # Compare with a fixed tid, because the backup never has the latest commit of a running writer.
         catalog = Catalog(release.service(), client_access(release.fetch_tls()))
         tid = catalog.list().databases[0].last_tid
-        eventually(lambda: any(each.tid >= tid for each in catalog.list().databases[0].copies), "the backup")
+        eventually(lambda: any(each.tid >= tid for each in catalog.list().databases[0].subscribers), "the backup")
 
     def _find_first_machine(self) -> Worker:
         return self._workers[self.release.pods()[self._first]["spec"]["nodeName"]]

@@ -127,7 +127,7 @@ class PreviousRelease:
 
         def is_saved() -> bool:
             databases = (each for each in self._list_databases() if each.name in before)
-            return all(any(copy.tid >= before[each.name] for copy in each.copies) for each in databases)
+            return all(any(copy.tid >= before[each.name] for copy in each.subscribers) for each in databases)
 
         eventually(is_saved, "the backup", interval=2)
         if self.follows:

@@ -69,7 +69,7 @@ def test_a_single_backup_is_continued_with_all_and_restored_into_a_directory(
     assert "Add --all" in run("backup", location, "--cluster", f"{addresses}/1", "--keep", "0d")
     assert "consistent up to" in run("backup", "verify", location)
     run("backup", "try", location, "--cluster", addresses, "--all")
-    assert all(each.copies[0].tried for each in Catalog(addresses).list().databases)
+    assert all(each.subscribers[0].tested_at for each in Catalog(addresses).list().databases)
 
     run("restore", location, "--all", "--at", format_tid_time(tid), "--dir", tmp_path / "all")
     address = f"127.0.0.1:{free_ports(1)[0]}"

@@ -10,7 +10,7 @@ import pytest
 import yaml
 from raftstorage.node.datadir.startup import CLONE_TERM_GAP
 from raftstorage.node.monitoring.database_metrics import DatabaseCollector, DatabaseSample
-from raftstorage.proto.storage_pb2 import PackState, Subscription, Trial
+from raftstorage.proto.storage_pb2 import PackState, Subscription
 
 from tests.support.downloads import ROOT
 from tests.unit.helm.prometheus import RULES, promtool
@@ -77,7 +77,7 @@ def test_followers_decide_the_alerts_while_no_leader_is_scraped(tmp_path: Path) 
 
 
 def test_nodes_export_the_metrics_that_subscriber_alerts_use() -> None:
-    copy = Subscription(name="nightly", interval=60, tried=1, trial=Trial(seconds=1))
+    copy = Subscription(name="nightly", interval=60, tested_at=1, test_restore={"seconds": 1})
     collector = DatabaseCollector()
     collector.samples = lambda: [DatabaseSample("1", True, PackState(), subscriptions=[copy])]
     exported = {metric.name for metric in collector.collect() if metric.samples}

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 from raftstorage.client.cluster.calls.admin import subscribe
 from raftstorage.node.diagnostics.backups import find_deadline, is_subscriber_overdue, lacks_backup
-from raftstorage.proto.admin_pb2 import Copy, SiteStatus
+from raftstorage.proto.admin_pb2 import SiteStatus, SubscriberStatus
 from raftstorage.proto.storage_pb2 import Subscription
 from raftstorage.proto.tids import Z64
 
@@ -38,8 +38,13 @@ def test_a_subscriber_is_overdue_by_its_own_interval(
 ) -> None:
     """The subscriber has just reported, as a job does that fails after every start."""
     moved, complete = NOW - since_progress, NOW - age
-    stored = Subscription(interval=interval, time=NOW * 1000, moved=moved * 1000, complete=complete * 1000)
-    assert is_subscriber_overdue(Copy(complete=complete, deadline=find_deadline(stored)), NOW) == expected
+    stored = Subscription(
+        interval=interval, reported_at=NOW * 1000, advanced_at=moved * 1000, caught_up_at=complete * 1000
+    )
+    assert (
+        is_subscriber_overdue(SubscriberStatus(caught_up_at=complete, deadline=find_deadline(stored)), NOW)
+        == expected
+    )
 
 
 @pytest.mark.parametrize(
@@ -75,8 +80,8 @@ def test_the_metrics_follow_the_backup_job(tmp_path: Path, without_backup: bool)
         write(shop := hosting.database("shop"), answer=42)
         assert sample("database_lacks_backup") == (not without_backup)
         run("backup", tmp_path / "backup", "--cluster", nodes.addresses, "--all", "--expect-every", "1h")
-        (copy,) = hosting.catalog.list().databases[1].copies
-        assert copy.deadline - copy.complete == pytest.approx(100 * MINUTE)
+        (copy,) = hosting.catalog.list().databases[1].subscribers
+        assert copy.deadline - copy.caught_up_at == pytest.approx(100 * MINUTE)
         assert (sample("database_lacks_backup"), sample("copy_overdue", copy=copy.name)) == (0, 0)
         subscribe(shop.storage.cluster, copy.name, copy.tid)  # as the job of an earlier release does
         assert sample("copy_overdue", copy=copy.name) is None

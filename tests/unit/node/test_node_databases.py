@@ -136,7 +136,7 @@ def test_a_new_database_collects_its_garbage_and_has_its_own_metrics(hosting: Ho
     assert value("raftstorage_pack_removed_objects") == 0
     assert value("raftstorage_copy_missing", {"database": "shop", "copy": "nightly"}) == 0
     status = hosting.admin().Status(admin_pb2.StatusRequest(database="shop"), timeout=SECONDS)
-    assert (status.database, [each.name for each in status.copies]) == ("shop", ["nightly"])
+    assert (status.database, [each.name for each in status.subscribers]) == ("shop", ["nightly"])
     *_, report = hosting.admin().Verify(admin_pb2.VerifyRequest(database="blog"), timeout=SECONDS)
     assert (report.database, report.records, list(report.problems)) == ("blog", 4, [])
 

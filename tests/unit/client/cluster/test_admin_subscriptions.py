@@ -46,11 +46,16 @@ def test_subscription_shows_the_latest_report(client: Cluster) -> None:
     subscribe(client, "Zürich, <b>", last)
     report_test_restore(client, "nightly", 3.5, "no room")
     other, found = list_subscriptions(client)
-    assert (other.name, other.tried, other.problem) == ("Zürich, <b>", 0.0, "")
-    assert (found.name, found.tid, found.seconds, found.problem) == ("nightly", last, 3.5, "no room")
-    assert begun - 1 < found.time <= found.tried < time.time() + 1
+    assert (other.name, other.tested_at, other.test_restore_problem) == ("Zürich, <b>", 0.0, "")
+    assert (found.name, found.tid, found.test_restore_seconds, found.test_restore_problem) == (
+        "nightly",
+        last,
+        3.5,
+        "no room",
+    )
+    assert begun - 1 < found.reported_at <= found.tested_at < time.time() + 1
     report_test_restore(client, "nightly", 2.0)
-    assert list_subscriptions(client)[1].problem == ""
+    assert list_subscriptions(client)[1].test_restore_problem == ""
     for _ in range(2):
         unsubscribe(client, "nightly")
         assert list_subscriptions(client) == [other]
@@ -63,7 +68,7 @@ def test_pack_resumes_automatically_when_the_subscriber_catches_up(client: Clust
     writer = Cluster(client.addresses[0], name="pack")
     writer.open(timeout=10)
     state = admin.pack(writer, last, False)
-    assert (state.phase, state.tid, state.wanted) == ("done", b"", last)
+    assert (state.phase, state.tid, state.requested_tid) == ("done", b"", last)
     assert (
         "'nightly' (until" in (description := admin.describe_deferred_pack(state))
         and "raftstorage unsubscribe COPY" in description
@@ -73,7 +78,7 @@ def test_pack_resumes_automatically_when_the_subscriber_catches_up(client: Clust
     deadline = time.monotonic() + 30
     while (state := writer.read(progress).pack).tid != last:
         assert time.monotonic() < deadline
-    assert (state.wanted, admin.describe_deferred_pack(state)) == (b"", "")
+    assert (state.requested_tid, admin.describe_deferred_pack(state)) == (b"", "")
     writer.close()
 
 

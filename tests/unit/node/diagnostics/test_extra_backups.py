@@ -23,9 +23,9 @@ FIRST = {
     "stopped": (False, 1, {"interval": 3600}),
     "stopped without an interval": (False, 2, {}),
     "another snapshot": (False, 0, {"is_first_run": True}),
-    "with a gap": (False, 0, {"interval": 3600, "missed": TID}),
+    "with a gap": (False, 0, {"interval": 3600, "missed_pack_tid": TID}),
     "missing": (False, 0, {"interval": 3600, "missing": True}),
-    "not restorable": (False, 0, {"interval": 3600, "trial": {"problem": "corrupt"}}),
+    "not restorable": (False, 0, {"interval": 3600, "test_restore": {"problem": "corrupt"}}),
     "empty": (False, 0, {"interval": 3600, "tid": bytes(8)}),
     "a tenant's": (False, 0, {"interval": 3600, "owner": {"scoped": True}}),
     "a site": (False, 0, {"name": f"{SITE_SUBSCRIBER_PREFIX}b"}),
@@ -43,17 +43,17 @@ SECOND = {
 
 def subscribe(days, fields):
     stamp = int((time.time() - days * DAY) * 1000)
-    return Subscription(**{"name": "first", "tid": TID, "complete": stamp, "moved": stamp, **fields})
+    return Subscription(**{"name": "first", "tid": TID, "caught_up_at": stamp, "advanced_at": stamp, **fields})
 
 
 @pytest.mark.parametrize("first", FIRST)
 def test_only_a_working_backup_excuses_a_snapshot_or_a_rare_copy(first):
     works, *description = FIRST[first]
     for kind, (is_excusable, days, fields) in SECOND.items():
-        both = [subscribe(*description), subscribe(days, {"name": "second", "missed": TID, **fields})]
+        both = [subscribe(*description), subscribe(days, {"name": "second", "missed_pack_tid": TID, **fields})]
         subscriptions = SimpleNamespace(by_name={each.name: each for each in both})
         mock_engine = SimpleNamespace(subscriptions=subscriptions, last_tid=TID)
-        status = DatabaseStatus(copies=subscriber_statuses(mock_engine, PackState(), Caller()), last_tid=TID)
+        status = DatabaseStatus(subscribers=subscriber_statuses(mock_engine, PackState(), Caller()), last_tid=TID)
         is_reported = any("'second'" in each.text for each in check_subscribers(status, time.time(), ""))
         assert is_reported != (works and is_excusable), kind
 

@@ -71,15 +71,17 @@ def test_each_second_comes_from_a_node_that_was_up_to_date() -> None:
         (1, {"is_first_run": True}, False),
         (1, {"interval": 3600}, False),
         (1, {"interval": 0}, False),
-        (1, {"complete": int(NOW - 70) * 1000}, False),  # the last report of an idle database
+        (1, {"caught_up_at": int(NOW - 70) * 1000}, False),  # the last report of an idle database
     ],
 )
 def test_commits_that_stay_unsaved_for_much_longer_than_usual_are_a_notice(saved, fields, is_late) -> None:
-    backup = Subscription(**{"interval": 5, "complete": int(NOW - 100) * 1000} | fields)
+    backup = Subscription(**{"interval": 5, "caught_up_at": int(NOW - 100) * 1000} | fields)
     leader = make_status(1)
     leader.reply.clock = NOW
     database = leader.reply.databases.add(name="1", last_tid=(2).to_bytes(8))
-    database.copies.add(tid=saved.to_bytes(8), complete=backup.complete / 1000, late_at=find_late_time(backup))
+    database.subscribers.add(
+        tid=saved.to_bytes(8), caught_up_at=backup.caught_up_at / 1000, late_at=find_late_time(backup)
+    )
     notices = build_overview([leader], NOW).notices
     assert any("lacks the commits of the last 100 s" in each for each in notices) == bool(notices) == is_late
 

@@ -33,8 +33,8 @@ def test_pack_stops_at_the_subscriber_and_resumes_later(node: PackerNode) -> Non
     node.pack()
     node.finish()
     (response,) = node.replies
-    assert (response.pack.tid, response.pack.wanted) == (copied, last)
-    (awaited,) = response.pack.awaited
+    assert (response.pack.tid, response.pack.requested_tid) == (copied, last)
+    (awaited,) = response.pack.awaited_subscribers
     assert (awaited.name, awaited.until) == ("nightly", int(node.now + 1000) * 1000)
     assert (revisions(node), node.objects()) == (2, {0, 1})
     node.packer.resume_deferred_pack()
@@ -43,7 +43,7 @@ def test_pack_stops_at_the_subscriber_and_resumes_later(node: PackerNode) -> Non
     node.packer.resume_deferred_pack()
     node.finish()
     assert (revisions(node), node.engine.packed_tid, node.engine.subscriptions.waiting_pack) == (1, last, None)
-    assert not node.packer.state().awaited
+    assert not node.packer.state().awaited_subscribers
 
 
 def test_client_sees_the_pack_resume_when_the_subscriber_catches_up(node: PackerNode) -> None:
@@ -78,19 +78,19 @@ def test_pack_does_not_wait_forever(node: PackerNode, case: str, caplog: pytest.
         case "room":
             node.is_low_on_space = True
         case "gone":
-            command = pb.SubscribeCommand(subscribe=pb.Subscribe(name="nightly", ends=True))
+            command = pb.SubscribeCommand(subscribe=pb.Subscribe(name="nightly", unsubscribe=True))
             node.propose(pb.Command(subscribe=command).SerializeToString())
             node.apply()
     with caplog.at_level(logging.WARNING):
         node.packer.resume_deferred_pack()
         node.finish()
     assert (revisions(node), node.engine.subscriptions.waiting_pack) == (1, None)
-    missed = [each.missed for each in node.engine.subscriptions.by_name.values()]
+    missed = [each.missed_pack_tid for each in node.engine.subscriptions.by_name.values()]
     assert missed == ([] if case == "gone" else [node.engine.packed_tid])
     assert ["'nightly'" in each for each in caplog.messages] == [True] * len(missed)
     if missed:
         node.subscribe("nightly", node.engine.last_tid)
-        assert not node.engine.subscriptions.by_name["nightly"].missed
+        assert not node.engine.subscriptions.by_name["nightly"].missed_pack_tid
 
 
 def test_up_to_date_subscriber_counts_as_active(node: PackerNode) -> None:

@@ -24,12 +24,12 @@ MEMBERS = {1: "n1:7441", 2: "n2:7441", 3: "n3:7441"}
 
 def status(node_id: int) -> pb.StatusReply:
     reply = pb.StatusReply(node_id=node_id, role="leader" if node_id == 1 else "follower", leader_id=1, term=4)
-    reply.copies.add(name="n9:7441/backup", problem="n9:7441 is <b>away</b>")
+    reply.subscribers.add(name="n9:7441/backup", test_restore_problem="n9:7441 is <b>away</b>")
     reply.timeline_id, reply.problems[:] = "ab" * 16, [f"n9:7441 is <b>away</b> from {node_id}"]
     client = pb.Client(id="ab" * 16, name="abab", host="n7:7441")
     reply.holds.add(client=client, user="abab", seconds=9, waiting=1, class_name="abab")
     reply.contended.add(class_name="abab", conflicts=1000, share=0.9)
-    reply.databases.add(name="1", copies=reply.copies).contended.add(class_name="abab")
+    reply.databases.add(name="1", subscribers=reply.subscribers).contended.add(class_name="abab")
     reply.databases[0].blocking_commits.add(client=client, phase="resend", waiting=1, wait_seconds=9)
     for peer in MEMBERS.keys() - {node_id}:
         reply.peers.add(node_id=peer, address=MEMBERS[peer], connected=True)

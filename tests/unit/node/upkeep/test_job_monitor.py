@@ -60,7 +60,7 @@ def test_when_a_test_restore_is_late(
     mocks: Mocks, uptime_days: int, tried_days_ago: int | None, is_late: bool
 ) -> None:
     mocks.now += uptime_days * DAY
-    mocks.backup.tried = 0 if tried_days_ago is None else (mocks.now - tried_days_ago * DAY) * 1000
+    mocks.backup.tested_at = 0 if tried_days_ago is None else (mocks.now - tried_days_ago * DAY) * 1000
     assert mocks.monitor.is_failing("backup-try") == is_late
 
 

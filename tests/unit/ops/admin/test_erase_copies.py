@@ -10,7 +10,7 @@ def test_each_known_copy_is_listed_once_and_a_backup_with_its_retention():
     status.upkeep.settings.options.update(options)
     for folder in ("", f"/databases/{'a' * 32}"):
         names = [f"s3://bucket/all{folder} 0123abcd", f"/mnt/my copy{folder} 4567abcd", "site west:7441"]
-        status.databases.add(copies=[pb.Copy(name=name) for name in names])
+        status.databases.add(subscribers=[pb.SubscriberStatus(name=name) for name in names])
     copies = list_untouched_copies([status, status], [pb.EraseReport(), pb.EraseReport(has_test_restore=True)])
     assert sorted((copy.kind, copy.location) for copy in copies if copy.kind != "test-restore") == [
         ("backup", "/mnt/my copy"),

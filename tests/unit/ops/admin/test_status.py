@@ -610,7 +610,9 @@ def test_a_command_that_needs_a_port_explains_how_to_serve_a_directory(command: 
 def test_a_missing_backup_is_a_finding() -> None:
     leader = node(1, "leader", 1)
     assert leader.reply is not None
-    leader.reply.selected.copies.append(pb.Copy(name="/mnt/site 12345678", tid=b"\1" * 8, missing=True))
+    leader.reply.selected.subscribers.append(
+        pb.SubscriberStatus(name="/mnt/site 12345678", tid=b"\1" * 8, missing=True)
+    )
     (finding,) = diagnose([leader])
     assert "missing from its location" in finding.text
     assert finding.advice.endswith("raftstorage unsubscribe '/mnt/site 12345678' --cluster 127.0.0.1:7441")
@@ -618,23 +620,35 @@ def test_a_missing_backup_is_a_finding() -> None:
 
 def test_subscribers_are_shown_with_their_problems(capsys: pytest.CaptureFixture[str]) -> None:
     now = 1_700_000_000.0
-    good = pb.Copy(name="nightly", tid=b"\1" * 8, complete=now - 100, tried=now, seconds=150, awaited=now + 3600)
-    bad = pb.Copy(
-        name="a b", tid=b"\1" * 8, complete=now - 2 * 86_400, tried=now, problem="no room", incomplete=True
+    good = pb.SubscriberStatus(
+        name="nightly",
+        tid=b"\1" * 8,
+        caught_up_at=now - 100,
+        tested_at=now,
+        test_restore_seconds=150,
+        awaited_until=now + 3600,
     )
-    new = pb.Copy(name="new", tid=bytes(8), complete=now)
+    bad = pb.SubscriberStatus(
+        name="a b",
+        tid=b"\1" * 8,
+        caught_up_at=now - 2 * 86_400,
+        tested_at=now,
+        test_restore_problem="no room",
+        incomplete=True,
+    )
+    new = pb.SubscriberStatus(name="new", tid=bytes(8), caught_up_at=now)
     leader = node(1, "leader", 1)
     assert leader.reply is not None
     leader.reply.clock = now
-    leader.reply.copies.extend([good, new])
-    leader.reply.selected.copies.extend([good, new])
+    leader.reply.subscribers.extend([good, new])
+    leader.reply.selected.subscribers.extend([good, new])
     leader.reply.last_tid = bytes(8)
     print_findings([leader], Console(width=200))
     assert "subscriber new: 0 s old" in capsys.readouterr().out, "the copy of an empty database is complete"
     leader.reply.last_tid = leader.reply.selected.last_tid = good.tid
     assert diagnose([leader]) == []
-    leader.reply.copies.append(bad)
-    leader.reply.selected.copies.append(bad)
+    leader.reply.subscribers.append(bad)
+    leader.reply.selected.subscribers.append(bad)
     old, problem, incomplete = diagnose([leader])
     assert "2.0 days old" in old.text and old.advice.endswith(
         "raftstorage unsubscribe 'a b' --cluster 127.0.0.1:7441"

@@ -179,8 +179,8 @@ def test_a_failed_upload_keeps_the_old_image_and_is_no_failure_of_the_backup(ori
     output = run("backup", "try", original.location, "--image", "--cluster", original.addresses, status=1)
     assert "the backup can be restored, but its image could not be saved" in output
     assert original.list_image_files() == before
-    copies = [copy for each in original.catalog.list().databases for copy in each.copies]
-    assert len(copies) == 2 and all(each.tried and not each.problem for each in copies)
+    copies = [copy for each in original.catalog.list().databases for copy in each.subscribers]
+    assert len(copies) == 2 and all(each.tested_at and not each.test_restore_problem for each in copies)
 
 
 @pytest.mark.parametrize(("step", "lost"), [("save", "."), ("_check", "."), ("save", "databases")])
@@ -274,7 +274,7 @@ def test_every_kind_of_prune_deletes_a_killed_upload_after_a_day(original, tmp_p
         run(*(make if command == "make" else ("backup", "prune", tmp_path)), "--keep", "7d")
         assert file.exists() == stays
     for each in original.catalog.list().databases:
-        for copy in each.copies:
+        for copy in each.subscribers:
             if str(tmp_path) in copy.name:
                 run("unsubscribe", copy.name, "--cluster", f"{original.addresses}/{each.name}")
 

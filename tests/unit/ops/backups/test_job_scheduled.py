@@ -59,8 +59,8 @@ def test_each_test_restore_is_reported_to_the_database(
     run(0, location, source)
     assert "3 objects in 2 transactions" in run(0, "try", location, source)
     found = only_subscription(db)
-    assert (found.name[:-9], found.problem) == (location[-91:], "")
-    assert found.seconds > 0
+    assert (found.name[:-9], found.test_restore_problem) == (location[-91:], "")
+    assert found.test_restore_seconds > 0
     assert "3 objects" in run(0, "try", location), "a test restore must work without a cluster to report to"
 
     archive = Archive(open_store(location))
@@ -69,7 +69,7 @@ def test_each_test_restore_is_reported_to_the_database(
     data[len(data) // 4] ^= 1
     segment.write_bytes(data)
     run(1, "try", location, source)
-    assert segment.name in only_subscription(db).problem
+    assert segment.name in only_subscription(db).test_restore_problem
     assert list(scratch.iterdir()) == []
 
     with open_database(f"embedded:{tmp_path}/strange") as unrelated:

@@ -189,7 +189,7 @@ def test_a_switchover_moves_the_report(hosting: Hosting, tmp_path: Path) -> None
     with start_nodes(tmp_path / "west", count=1) as nodes, Hosting(nodes) as west:
         move_subscriptions(hosting.storage().cluster, west.storage().cluster)
         assert is_reported(west, "junk")
-        assert not west.catalog.list().databases[0].copies
+        assert not west.catalog.list().databases[0].subscribers
 
 
 def test_a_report_is_no_backup_in_the_metrics(hosting: Hosting) -> None:

@@ -78,7 +78,7 @@ def test_a_job_writes_nothing_into_its_emptied_backup_and_one_command_starts_ane
         with pytest.raises(BackupRemoved):
             job.run()
     site.back_up()
-    assert [len(each.copies) for each in site.catalog.list().databases] == [1, 1, 1]
+    assert [len(each.subscribers) for each in site.catalog.list().databases] == [1, 1, 1]
     assert read_status(site).startswith("healthy")
 
 
@@ -168,7 +168,9 @@ def test_a_test_restore_does_not_count_for_the_backup_that_has_replaced_its_own(
         old = Archive(open_store(site.location)).manifest.backup
         empty(site.location)
         site.back_up()
-    tried = {each.name.rpartition(" ")[2] for each in site.catalog.list().databases[0].copies if each.tried}
+    tried = {
+        each.name.rpartition(" ")[2] for each in site.catalog.list().databases[0].subscribers if each.tested_at
+    }
     assert tried == {old[:8]}
 
 

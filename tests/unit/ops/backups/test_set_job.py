@@ -118,7 +118,7 @@ def test_cuts_resume_when_the_backup_of_a_diverged_database_is_started_again(tmp
         output = run("backup", location, "--cluster", hosting.addresses, "--all", status=1)
         assert backups.latest_cut() == before
         Path(backups.find("a").store.name).rename(tmp_path / "diverged")
-        for each in hosting.catalog.list().databases[1].copies:
+        for each in hosting.catalog.list().databases[1].subscribers:
             run("unsubscribe", each.name, "--cluster", f"{hosting.addresses}/a")
         run("backup", location, "--cluster", hosting.addresses, "--all", "--require-existing")
     assert [each.point for each in BackupSet(backups.store).resolve(None)] == [Z64, kept, last]

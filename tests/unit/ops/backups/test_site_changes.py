@@ -46,7 +46,7 @@ def test_no_restore_returns_the_other_timeline_after_a_forced_failover(site, tmp
 def test_a_switchover_moves_the_subscriptions_of_the_backup(site):
     def list_backups(catalog):
         return [
-            [copy.name for copy in each.copies if "backup" in copy.name.split(":")[0]]
+            [copy.name for copy in each.subscribers if "backup" in copy.name.split(":")[0]]
             for each in catalog.list().databases
         ]
 

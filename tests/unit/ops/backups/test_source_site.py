@@ -113,7 +113,7 @@ def test_a_lagging_secondary_is_only_as_current_as_its_replication(sites, monkey
     sites.back_up("b")
     assert "has not caught up with a:1" in caplog.text
     assert 0 < sites.manifest.complete_until < tid_to_seconds(missed)
-    assert backup_subscription(sites.b).complete / 1000 < tid_to_seconds(missed)
+    assert backup_subscription(sites.b).caught_up_at / 1000 < tid_to_seconds(missed)
     assert "at this secondary site" in sites.back_up("b")
 
     sites.replicate()
@@ -140,7 +140,7 @@ def test_a_fenced_site_saves_the_common_transactions_and_fails(sites):
     assert sites.manifest.last == last
     assert "up to date" not in run_cli(0, "backup", "list", sites.location)
     assert sites.manifest.complete_until < tid_to_seconds(missed)
-    assert backup_subscription(sites.a).complete / 1000 < tid_to_seconds(missed)
+    assert backup_subscription(sites.a).caught_up_at / 1000 < tid_to_seconds(missed)
 
     sites.back_up("b")
     continued = sites.manifest

@@ -28,12 +28,12 @@ def become(**options):
 
 
 def delay_backup(statuses):
-    statuses[0].reply.databases[1].copies.add(name="nightly", complete=NOW - 3 * 86_400)
+    statuses[0].reply.databases[1].subscribers.add(name="nightly", caught_up_at=NOW - 3 * 86_400)
 
 
 def write_after_empty_backup(statuses):
     database = statuses[0].reply.databases[1]
-    database.copies.add(name="hourly", complete=NOW - 60, deadline=NOW + 3600)
+    database.subscribers.add(name="hourly", caught_up_at=NOW - 60, deadline=NOW + 3600)
     database.last_tid = b"\1" * 8
 
 

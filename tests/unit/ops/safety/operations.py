@@ -127,7 +127,7 @@ class Unsubscribe(Operation, row="unsubscribe"):
         return self.world.backup, "--cluster", self.world.nodes.addresses
 
     def check_done(self, name):
-        assert not self.world.status(name).copies
+        assert not self.world.status(name).subscribers
 
 
 # ---- copies ---------------------------------------------------------------------------------------------------

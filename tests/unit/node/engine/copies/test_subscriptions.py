@@ -37,7 +37,7 @@ class Site:
         stamp = int((BEGIN + hour * HOUR) * 1000)
         command = pb.SubscribeCommand(subscribe=pb.Subscribe(name="copy", tid=tid), stamp=stamp)
         feed(self.engine, pb.Command(subscribe=command).SerializeToString())
-        return round((self.engine.subscriptions.by_name["copy"].complete / 1000 - BEGIN) / HOUR, 3)
+        return round((self.engine.subscriptions.by_name["copy"].caught_up_at / 1000 - BEGIN) / HOUR, 3)
 
 
 def test_lag_starts_at_the_first_missing_commit() -> None:
@@ -68,7 +68,7 @@ def test_database_without_subscribers_stores_no_subscription_state(tmp_path: Pat
     engine = RocksEngine(tmp_path / "database")
     tid = timestamp_tid(BEGIN)
     feed(engine, *in_fragments(tid * 2, int.from_bytes(tid, "big"), change(0)))
-    pack = pb.PackCommand(pack_id=b"1" * 16, tid=tid, since=1)
+    pack = pb.PackCommand(pack_id=b"1" * 16, tid=tid, active_since=1)
     feed(engine, pb.Command(pack=pack).SerializeToString())
     assert [key for key, _ in engine.state.store.scan("packing", b"")] == [b"pack", b"removal"]
     command = pb.SubscribeCommand(subscribe=pb.Subscribe(name="copy", tid=bytes(8)), stamp=5)
@@ -91,7 +91,7 @@ def test_database_without_subscribers_stores_no_subscription_state(tmp_path: Pat
 def test_pack_of_an_empty_database_is_not_deferred() -> None:
     """Otherwise the leader would propose the deferred pack forever."""
     engine = MemoryEngine()
-    pack = pb.PackCommand(pack_id=b"1" * 16, tid=b"\x7f" * 8, collect=True, since=1)
+    pack = pb.PackCommand(pack_id=b"1" * 16, tid=b"\x7f" * 8, collect=True, active_since=1)
     feed(engine, pb.Command(pack=pack).SerializeToString())
     assert engine.subscriptions.waiting_pack is None
 
@@ -100,7 +100,7 @@ def test_pack_of_an_empty_database_is_not_deferred() -> None:
     ("fields", "rejection"),
     [
         ({"name": "other", "missing": True}, "no subscription named"),
-        ({"name": "other", "trial": {}}, "no subscription named"),
+        ({"name": "other", "test_restore": {}}, "no subscription named"),
         ({"name": "other", "delay": {}}, "no subscription named"),
         ({"name": "copy", "tid": b"\x7f" * 8}, "has transactions that this database does not have"),
         ({"name": "copy", "tid": bytes(7)}, "has transactions that this database does not have"),
@@ -120,7 +120,8 @@ def test_a_rejected_request_changes_no_subscription(fields, rejection):
 
 @pytest.mark.parametrize("level", [CONFIRMED_TIME_LEVEL - 1, CONFIRMED_TIME_LEVEL])
 @pytest.mark.parametrize(
-    "report", [{"missing": True}, {"trial": {"problem": "corrupt"}}, {"delay": {"seconds": 3}}, {"refusal": 1}]
+    "report",
+    [{"missing": True}, {"test_restore": {"problem": "corrupt"}}, {"delay": {"seconds": 3}}, {"refusal": 1}],
 )
 def test_a_report_is_stored_from_its_level_on_and_does_not_move_the_subscriber(report, level):
     site = Site()
@@ -128,8 +129,8 @@ def test_a_report_is_stored_from_its_level_on_and_does_not_move_the_subscriber(r
     site.subscribe(1, site.commit(0))
     expected = pb.Subscription()
     expected.CopyFrom(site.engine.subscriptions.by_name["copy"])
-    if level == CONFIRMED_TIME_LEVEL or report.keys() <= {"missing", "trial"}:
-        expected.MergeFrom(pb.Subscription(**report, tried=5 if "trial" in report else 0))
+    if level == CONFIRMED_TIME_LEVEL or report.keys() <= {"missing", "test_restore"}:
+        expected.MergeFrom(pb.Subscription(**report, tested_at=5 if "test_restore" in report else 0))
     command = pb.SubscribeCommand(subscribe={"name": "copy", **report}, stamp=5)
     feed(site.engine, pb.Command(subscribe=command).SerializeToString())
     site.engine.reload()

@@ -27,7 +27,7 @@ def record_test_restore(
         if not backup:
             location = name[:-BACKUP_ID_CHARACTERS]
             known = [each for each in list_subscriptions(cluster) if each.name[:-BACKUP_ID_CHARACTERS] == location]
-            name = max(known, key=lambda each: each.time).name if known else name
+            name = max(known, key=lambda each: each.reported_at).name if known else name
         report_test_restore(cluster, name, seconds, problem, image_time=_read_image_time(store))
 
 
@@ -36,12 +36,12 @@ def record_image(store: Store, addresses: str, wait_timeout: float, problem: str
     name = name_subscriber(store, Archive(store).manifest.backup)
     with open_cluster(addresses, "backup", wait_timeout) as cluster:
         for each in list_subscriptions(cluster):
-            if each.name == name and each.tried:
+            if each.name == name and each.tested_at:
                 report_test_restore(
                     cluster,
                     name,
-                    each.seconds,
-                    each.problem,
+                    each.test_restore_seconds,
+                    each.test_restore_problem,
                     image_time=_read_image_time(store),
                     image_problem=problem[:MAX_REPORT_CHARS],
                 )
