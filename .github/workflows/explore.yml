@@ -37,7 +37,7 @@ jobs:
         if: ${{ !cancelled() }}
         run: |
           .venv/bin/python -m tests.simulation --seeds 1000 --from "$SEED"
-          for name in sites sites.many_sites tier lifecycle copies sharing releases; do
+          for name in sites sites.many_sites offloading lifecycle copies sharing releases; do
             .venv/bin/python -m "tests.simulation.$name" --seeds 100 --from "$SEED"
           done
 

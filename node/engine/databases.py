@@ -85,7 +85,7 @@ class Databases:
         for number, engine in self.engines.items():
             if self._is_current(number):
                 engine.reload()
-        self.linked_files.reload()  # This needs the tier's state, which the default engine loads.
+        self.linked_files.reload()  # This needs the state of offloading, which the default engine loads.
         self._follow_catalog()
         self.durable_index = self.shared.applied_index  # A newly opened store has all its data on disk.
 

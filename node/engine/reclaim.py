@@ -22,7 +22,7 @@ from raftstorage.node.engine.types import EngineError, OperationInterrupted
 #: Disk space is reclaimed once this many bytes have been deleted outside of packs.
 MAX_WASTED_BYTES = 64 << 20
 #: The same once blobs are offloaded. The rest of the data may be small, and Raft snapshots include wasted bytes.
-MAX_WASTED_TIER_BYTES = 16 << 20
+MAX_WASTED_BYTES_WHEN_OFFLOADING = 16 << 20
 
 _UNRECLAIMED_KEY = b"unreclaimed"
 
@@ -69,7 +69,7 @@ class SpaceReclaimer:
             return True
         # A pack that is in progress is followed by a pass anyway. With several databases there may always be such
         # a pack, so wait only if all databases are being packed.
-        limit = MAX_WASTED_TIER_BYTES if self._shared.tier.epoch else MAX_WASTED_BYTES
+        limit = MAX_WASTED_BYTES_WHEN_OFFLOADING if self._shared.offload_state.epoch else MAX_WASTED_BYTES
         is_due = self._shared.wasted_bytes >= limit or self._linked_files.is_cleanup_due
         return is_due and not all(engine.packs.is_removing for engine in engines)
 

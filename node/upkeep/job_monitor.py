@@ -60,9 +60,9 @@ class JobMonitor:
         self._timers.reset(VERIFY)
 
     def is_failing(self, job: str) -> bool:
-        tier = self._databases.default.tier.cluster_state
+        offloading = self._databases.default.offloading.cluster_state
         has_failed = {
-            OFFLOAD: tier.problem and not tier.halted,
+            OFFLOAD: offloading.problem and not offloading.halted,
             PACK: self._unpacked,
             RESTORE: self._find_restore_refusal(),
         }

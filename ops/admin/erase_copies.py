@@ -60,6 +60,6 @@ def _list_known_copies(status: pb.StatusReply) -> Iterator[UntouchedCopy]:
         yield UntouchedCopy("site", site, "drop and erase there too")
     if TEST_RESTORE in status.installation.separate_jobs:
         yield UntouchedCopy("test-restore", "a job outside the nodes", "until it ends, if it is running")
-    if status.HasField("tier"):
+    if status.HasField("offloading"):
         note = "offloaded blobs stay until two sweeps, by default 30 days apart, have found them unused"
-        yield UntouchedCopy("blob-store", status.tier.location or "the offloader's location", note)
+        yield UntouchedCopy("blob-store", status.offloading.location or "the offloader's location", note)

@@ -28,7 +28,7 @@ PINS = "ops/image/requirements.txt"
 
 
 def mock_engine(local: int, offloaded: int) -> SimpleNamespace:
-    return SimpleNamespace(approximate_size=lambda: (local, 0), tier=SimpleNamespace(total_bytes=offloaded))
+    return SimpleNamespace(approximate_size=lambda: (local, 0), offloading=SimpleNamespace(total_bytes=offloaded))
 
 
 @pytest.mark.parametrize("databases", [1, 10])

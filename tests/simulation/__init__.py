@@ -35,7 +35,7 @@ This list says what each stand-in replaces, and which test modules cover the rea
 - `MockLeader`, `MockDriver`, `FakeCluster`, `ModelCluster`
   Replaces: The driver, or all nodes.
   Tests: The simulator, `test_failover`, the conformance suites.
-- The `tier` simulator's bucket
+- The `offloading` simulator's bucket
   Replaces: Object stores.
   Tests: `test_object_store_real_servers`.
 - The `lifecycle` simulator's `fsync` stub

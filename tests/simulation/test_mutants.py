@@ -11,7 +11,7 @@ import pytest
 
 from tests.simulation import copies
 from tests.simulation.campaign import Campaign, run_seeds
-from tests.simulation.mutants import bootstrap, lifecycle, raft, raft_changes, sharing, sites, tier
+from tests.simulation.mutants import bootstrap, lifecycle, offloading, raft, raft_changes, sharing, sites
 from tests.simulation.mutants.catalog import BY_NAME, FOCUS, MUTANTS
 from tests.simulation.network import NetworkConditions
 from tests.simulation.shrink import describe_run, failure_kind, shrink
@@ -32,7 +32,7 @@ ALL_MUTANTS = [
     *sharing.MUTANTS.values(),
     *sites.BY_NAME.values(),
     *sites.MANY_SITES_MUTANTS.values(),
-    *tier.BY_NAME.values(),
+    *offloading.BY_NAME.values(),
 ]
 
 

@@ -19,7 +19,7 @@ from pathlib import Path
 
 import google_crc32c
 from raftstorage.node.engine.blob_data.chunk_store import ChunkStore
-from raftstorage.node.engine.blob_data.tier import Tier
+from raftstorage.node.engine.blob_data.offloading import Offloading
 from raftstorage.node.engine.reads.reader import Reader
 from raftstorage.node.engine.schema import (
     UPLOAD_OVERHEAD_BYTES,
@@ -39,7 +39,7 @@ from raftstorage.node.engine.store.kv import Change, scan_prefix
 from raftstorage.node.engine.types import ApplyResult, CommandRejected, EngineError
 from raftstorage.proto import BLOB_CHUNK_BYTES, DISCARD_UPLOADS_LEVEL, LARGE_CHUNK_BYTES, LARGE_CHUNKS_LEVEL
 from raftstorage.proto import storage_pb2 as pb
-from raftstorage.proto.tier import BlobKey
+from raftstorage.proto.offloading import BlobKey
 
 #: Maximum number of uploads that one ExpireUploadsCommand removes. The longest idle uploads are removed first.
 MAX_EXPIRED_PER_COMMAND = 100
@@ -56,9 +56,11 @@ class MissingUpload(CommandRejected):
 class Blobs:
     """Applies upload commands, assigns uploads to committed records, and reads blobs."""
 
-    def __init__(self, state: EngineState, reader: Reader, chunk_store: ChunkStore, tier: Tier) -> None:
+    def __init__(
+        self, state: EngineState, reader: Reader, chunk_store: ChunkStore, offloading: Offloading
+    ) -> None:
         self._state = state
-        self._tier = tier
+        self._offloading = offloading
         self._reader = reader
         self._chunk_store = chunk_store
         #: Reference counts by blob number, including changes that are not written yet. See `_adjust_refcount`.
@@ -278,9 +280,9 @@ class Blobs:
         count += difference
         self.pending_refcounts[number] = count
         if count <= 0:
-            if self._tier.object_row(number) is None:
+            if self._offloading.object_row(number) is None:
                 changes += self._chunk_store.plan_deletion(number, blob.size)
-            self._tier.remove(number, changes)
+            self._offloading.remove(number, changes)
         else:
             changes.append(("blobs", key, seal(count.to_bytes(4, "big")) if count > 1 else None))
         return count > 0
@@ -293,7 +295,7 @@ class Blobs:
         blob = header.blob
         if blob is None or not blob.number:
             return 0
-        local_bytes = blob.size if self._tier.object_row(blob.number) is None else 0
+        local_bytes = blob.size if self._offloading.object_row(blob.number) is None else 0
         return 0 if self._adjust_refcount(blob, -1, changes) else local_bytes
 
     def release_claim(self, header: RecordHeader, changes: list[Change]) -> None:
@@ -326,7 +328,7 @@ class Blobs:
         if blob is None:
             raise KeyError((oid, serial))
         stop = min(offset + max_bytes, blob.size)
-        if offset < stop and (key := self._tier.object_key(blob.number)) is not None:
+        if offset < stop and (key := self._offloading.object_key(blob.number)) is not None:
             return key, blob.size, blob.crc32c
         return b"".join(self._read_range(blob.number, offset, stop)), blob.size, blob.crc32c
 
@@ -340,7 +342,7 @@ class Blobs:
             return None
         if (file := self._chunk_store.dedicated_file(blob.number)) is not None:
             return self._state.store.blob_files.path(file.file.hex()), blob.size, blob.crc32c
-        if blob.size > self._chunk_store.blob_chunk_bytes or self._tier.object_key(blob.number) is not None:
+        if blob.size > self._chunk_store.blob_chunk_bytes or self._offloading.object_key(blob.number) is not None:
             return None
         return self._chunk_store.read_chunk(blob.number, 0), blob.size, blob.crc32c
 

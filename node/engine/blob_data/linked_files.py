@@ -61,7 +61,7 @@ class LinkedFiles:
     @property
     def _can_drop_or_offload(self) -> bool:
         """Whether blobs may have been dropped with a named database, or offloaded."""
-        return self._catalog.has_had_named_databases or self._shared.tier.epoch > 0
+        return self._catalog.has_had_named_databases or self._shared.offload_state.epoch > 0
 
     def link_entry(self, index: int) -> tuple[bytes, int] | None:
         """Link the log segment that holds entry `index`, and return the file and the offset of the entry's data.
@@ -147,7 +147,7 @@ class LinkedFiles:
         applied_in_log: list[bytes] = []
         if self._can_drop_or_offload:
             self._postponed = self._files_in_log().intersection(store.blob_files.sizes())
-        if self._shared.tier.epoch:
+        if self._shared.offload_state.epoch:
             # Unlinking a segment of the log frees no space, but keeps offloaded blobs out of Raft snapshots.
             applied_in_log = [bytes.fromhex(name) for name in sorted(self._postponed & self._applied_files)]
         # Choose the candidate files before scanning the references. All entries in the candidates are applied,

@@ -31,9 +31,9 @@ def describe_installation(options: NodeOptions, databases: Databases, *, follows
     if unsaved:
         never_succeeded.append(BACKUP)
 
-    offloader = databases.default.tier.cluster_state
+    offloader = databases.default.offloading.cluster_state
     has_offloader_started = offloader.epoch > 0
-    has_offloader_finished_pass = offloader.complete > 0
+    has_offloader_finished_pass = offloader.last_pass_at > 0
     expects_offloader = OFFLOAD in separate_jobs or has_offloader_started
     if expects_offloader and not has_offloader_finished_pass:
         never_succeeded.append(OFFLOAD)

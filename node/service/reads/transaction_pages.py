@@ -268,7 +268,7 @@ def _keep_local_blobs(engine: Engine, page: list[pb.CommittedTransaction]) -> Ge
             if record.blob.size:
                 if engine.state.time_budget.is_spent():
                     yield
-                if engine.tier.has_local_blob(record.oid, each.tid):
+                if engine.offloading.has_local_blob(record.oid, each.tid):
                     local.append(pb.StoredRecord(oid=record.oid, blob=record.blob))
         each.CopyFrom(pb.CommittedTransaction(tid=each.tid, records=local))
 

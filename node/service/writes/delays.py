@@ -48,7 +48,7 @@ def _has_deleting_job(databases: Databases) -> bool:
     """Return whether the nodes pack or prune, or an offloader sweeps. Any other job prints its own warning."""
     jobs = UpkeepState.FromString(databases.catalog.upkeep).jobs
     active = {each.name for each in jobs if each.state != IDLE_STATE}
-    return bool(active & {PACK, PRUNE, OFFLOAD} or databases.default.tier.cluster_state.epoch)
+    return bool(active & {PACK, PRUNE, OFFLOAD} or databases.default.offloading.cluster_state.epoch)
 
 
 def measure_pack_delay(engine: Engine, report: pb.PackCutoff) -> pb.Delay:

@@ -18,13 +18,13 @@ from raftstorage.client.cluster import Cluster
 from raftstorage.client.cluster.commit_protocol import CommitProtocol
 from raftstorage.ops.backups.reads import BlobPrefetcher
 from raftstorage.ops.cli import app
-from raftstorage.ops.tier.cluster import TierCluster
+from raftstorage.ops.offloading.cluster import OffloadClient
 
 STEP_PREFIX, FINISHED = "step: ", "the command has finished"
 _AUDIT_EVENTS = {"os.rename", "os.link", "os.remove", "os.mkdir", "os.rmdir", "os.truncate"}
 _NAMED_CALLERS = 3
 #: The further steps of commands that change a cluster, and so may write no files.
-_CLUSTER_CALLS = [(BlobPrefetcher, "take"), (TierCluster, "mark")]
+_CLUSTER_CALLS = [(BlobPrefetcher, "take"), (OffloadClient, "mark")]
 _IN_PLACE_CALLS = [(Cluster, "read"), (Cluster, "call_leader"), (CommitProtocol, "commit")]
 
 

@@ -1,1 +1,1 @@
-"""Long checks of the blob tier with real processes and a real S3 server. See `__main__.py`."""
+"""Long checks of blob offloading with real processes and a real S3 server. See `__main__.py`."""

@@ -80,7 +80,7 @@ def _wait_for_epoch(s: Setting) -> None:
     """Wait until an offloader begins an epoch, so that kills do not always hit a process that is starting."""
 
     def epoch() -> int:
-        return s.cluster.status(s.cluster.leader(60), 30).tier.epoch
+        return s.cluster.status(s.cluster.leader(60), 30).offloading.epoch
 
     before, deadline = epoch(), time.monotonic() + 120
     while epoch() == before:

@@ -10,9 +10,9 @@ from urllib.parse import urljoin
 
 from raftstorage.proto.transport.tls import TLS_VARIABLE
 
-from tests.support.blob_tier import Site, run
 from tests.support.commands import COMMAND, ForkedProcess
 from tests.support.mock_bucket import Bucket, serve_bucket
+from tests.support.offloading import Site, run
 
 PNG = b"\x89PNG\r\n\x1a\n" + bytes(range(256)) * 400
 

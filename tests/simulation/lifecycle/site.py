@@ -16,7 +16,7 @@ from raftstorage.node.engine.engine import Engine
 from raftstorage.node.rpc.auth import Caller
 from raftstorage.node.service import shared
 from raftstorage.node.service.admin.catalog import CatalogAdmin
-from raftstorage.node.service.reads.tier_reader import TierReader
+from raftstorage.node.service.reads.blob_store_reader import BlobStoreReader
 from raftstorage.node.service.router import StorageRouter
 from raftstorage.node.versions import FEATURE_LEVEL
 from raftstorage.proto.addresses import join_database
@@ -24,9 +24,9 @@ from raftstorage.proto.databases import is_default_name
 
 from tests.simulation.network import Network
 from tests.simulation.node import SimNode
+from tests.simulation.offloading.store import Bucket, BucketClient
 from tests.simulation.sites import threads
 from tests.simulation.sites.site import SiteNode, SiteWorld
-from tests.simulation.tier.store import Bucket, BucketClient
 from tests.simulation.world import Violation, World
 
 TIMEOUT_SECONDS = 5.0
@@ -52,8 +52,8 @@ class _Node(SiteNode):
         def run(work: Any, done: Any) -> None:
             asyncio.get_running_loop().call_soon(done, work())
 
-        reader = TierReader(self.blob_store.name, lambda location: self.blob_store, run)
-        with mock.patch.object(shared, "TierReader", lambda location: reader):
+        reader = BlobStoreReader(self.blob_store.name, lambda location: self.blob_store, run)
+        with mock.patch.object(shared, "BlobStoreReader", lambda location: reader):
             SimNode._open(self)
 
     def _tune_service(self, service: Any) -> None: ...

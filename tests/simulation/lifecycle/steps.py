@@ -26,11 +26,11 @@ from raftstorage.ops.backups.cluster_restore import restore_database, restore_da
 from raftstorage.ops.backups.in_place import restore_in_place
 from raftstorage.ops.backups.prune import Retention
 from raftstorage.ops.backups.set_job import BackupSetJob
+from raftstorage.ops.offloading.errors import OffloadError
+from raftstorage.ops.offloading.offloader import Offloader, Settings
 from raftstorage.ops.sites.promote import force_promote, new_takeover_id, switch_over
 from raftstorage.ops.sites.replicator import Replicator, fence_old_primary
 from raftstorage.ops.sites.sources import BackupSource
-from raftstorage.ops.tier.errors import TierError
-from raftstorage.ops.tier.offloader import Offloader, Settings
 from raftstorage.proto.tids import Z64, tid_to_seconds
 from ZODB.Connection import TransactionMetaData
 
@@ -195,7 +195,7 @@ class Steps:
 
     def offload(self) -> None:
         site, settings = self._primary, Settings(0.0, 1, FOREVER_SECONDS, FOREVER_SECONDS)
-        with suppress(TierError):  # after a rollback, the store has to be adopted first
+        with suppress(OffloadError):  # after a rollback, the store has to be adopted first
             Offloader(
                 site.cluster("1"), lambda name: nullcontext(site.cluster(name)), site.node.blob_store, settings
             ).run_once()

@@ -43,7 +43,7 @@ PATCHED_MODULE_PREFIXES = (
     "raftstorage.ops.commands.",
     "raftstorage.ops.retries",
     "raftstorage.ops.sites.",
-    "raftstorage.ops.tier.",
+    "raftstorage.ops.offloading.",
     "raftstorage.proto.stores.window",
 )
 

@@ -501,7 +501,7 @@ tests:
               summary: The application y cannot reach a leader of main, and cannot commit.
               runbook: docs/operations/alerts.md#raftstorageclientleaderunreachable
 
-  - name: the blob tier fails
+  - name: blob offloading fails
     interval: 1m
     input_series:
       - {series: 'raftstorage_tier_offloader_age_seconds{job="objects", instance="a"}', values: '129000+60x120'}

@@ -91,7 +91,7 @@ def test_metadata_and_uploads_count_also_after_a_restart(hosting, session):
 def test_offloaded_blobs_count(hosting, session):
     hosting.nodes.nodes[1].driver.databases.engines[
         status(hosting).number
-    ].tier.total_bytes = LIMIT  # a mock offload
+    ].offloading.total_bytes = LIMIT  # a mock offload
     assert status(hosting).offloaded_bytes == LIMIT
     assert session.call(commit=commit()).failure.over_quota
 

@@ -31,8 +31,8 @@ from ZODB.POSException import ConflictError, StorageSystemError
 from ZODB.tests.StorageTestBase import zodb_pickle, zodb_unpickle
 from ZODB.utils import z64
 
-from tests.support.blob_tier import run
 from tests.support.commits import commit
+from tests.support.offloading import run
 
 pytestmark = [pytest.mark.integration, pytest.mark.nodes(count=3)]
 

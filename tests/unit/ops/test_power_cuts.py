@@ -19,9 +19,9 @@ from raftstorage.client.backup.manifest import blob_name
 from raftstorage.ops.backups import writer
 from raftstorage.ops.connect.clusters import open_cluster
 from raftstorage.ops.local import LocalCluster
-from raftstorage.ops.tier import offloader
-from raftstorage.ops.tier.cluster import TierCluster
-from raftstorage.ops.tier.offloader import Offloader, Settings
+from raftstorage.ops.offloading import offloader
+from raftstorage.ops.offloading.cluster import OffloadClient
+from raftstorage.ops.offloading.offloader import Offloader, Settings
 from raftstorage.ops.transfer.blob_directory import CLAIM_FILE, release_claim, write_claim
 from raftstorage.ops.transfer.datafs_writer import publish
 from raftstorage.ops.transfer.filestorage import prepare_target
@@ -31,8 +31,8 @@ from raftstorage.proto.stores.locations import open_blob_store
 from raftstorage.proto.util import files
 from ZODB.FileStorage import FileStorage
 
-from tests.support.blob_tier import Site, run
 from tests.support.in_process import start_nodes
+from tests.support.offloading import Site, run
 from tests.support.power_cuts import PowerCutModel
 from tests.unit.ops.backups.segments import make_archive, store_blob
 from tests.unit.ops.transfer.histories import copy_between, write_history
@@ -261,13 +261,13 @@ def fail_syncs_of_objects(*errors):
 
 @pytest.mark.parametrize("failed_syncs", [0, 1, 2])
 def test_nodes_drop_only_durable_blobs(disk, tmp_path, monkeypatch, failed_syncs):
-    store, mark, losses = disk.root / "new" / "store", TierCluster.mark, []
+    store, mark, losses = disk.root / "new" / "store", OffloadClient.mark, []
 
     def check_and_mark(*arguments):
         losses.extend(disk.find_losses())
         mark(*arguments)
 
-    monkeypatch.setattr(TierCluster, "mark", check_and_mark)
+    monkeypatch.setattr(OffloadClient, "mark", check_and_mark)
     with start_nodes(tmp_path, 1, blob_store=str(store)) as nodes:
         site = Site(nodes.addresses, tmp_path)
         site.store = store

@@ -13,8 +13,8 @@ from raftstorage.client.backup.storage import BackupStorage
 from raftstorage.client.storage.history import transaction_reader
 from raftstorage.client.storage.history.transaction_reader import TransactionReader
 from raftstorage.node.engine.blob_data.blobs import Blobs
+from raftstorage.node.service.offloading import OffloadHandlers
 from raftstorage.node.service.reads import transaction_pages
-from raftstorage.node.service.tier import TierHandlers
 from raftstorage.ops.backups.writer import back_up
 from raftstorage.ops.transfer.clusters import ClusterEndpoint
 from raftstorage.ops.transfer.exporter import export_database
@@ -33,8 +33,10 @@ CONTENTS = [os.urandom(10_000) for _ in range(12)]
 def downloads(monkeypatch):
     """The LoadBlob requests that the node receives. A mock keeps the embedded client from reading directly."""
     monkeypatch.setattr(Blobs, "find_blob", lambda *_: None)
-    requests, load_blob = [], TierHandlers.load_blob
-    monkeypatch.setattr(TierHandlers, "load_blob", lambda *args: (requests.append(args[1]), load_blob(*args))[1])
+    requests, load_blob = [], OffloadHandlers.load_blob
+    monkeypatch.setattr(
+        OffloadHandlers, "load_blob", lambda *args: (requests.append(args[1]), load_blob(*args))[1]
+    )
     return requests
 
 

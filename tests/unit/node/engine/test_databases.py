@@ -22,7 +22,7 @@ from tests.support.engine_commands import allocate, change, p64
 from tests.support.memory_store import MemoryStore
 from tests.unit.node.engine.blob_commands import commit, upload, with_blob
 from tests.unit.node.engine.catalog_commands import apply, create, drop, enable_databases, to
-from tests.unit.node.engine.tier_commands import tier_command
+from tests.unit.node.engine.offload_commands import offload_command
 
 RETENTION = 4
 MIB = 1 << 20
@@ -213,13 +213,13 @@ def test_idle_databases_need_little_memory_and_no_threads(databases: Databases) 
     assert len(databases.engines) == 103 and used < MIB and threading.active_count() <= threads
 
 
-def test_a_named_database_cannot_move_or_halt_the_blob_tier(databases):
-    apply(databases, tier_command(begin="store"))
-    commands = [tier_command(2, begin="elsewhere"), tier_command(report=pb.OffloaderReport(halted=True))]
+def test_a_named_database_cannot_move_or_halt_offloading(databases):
+    apply(databases, offload_command(begin="store"))
+    commands = [offload_command(2, begin="elsewhere"), offload_command(report=pb.OffloaderReport(halted=True))]
     for outcome in apply(databases, *to(1, commands)):
         assert "only the default database" in outcome.rejection
-    tier = databases.default.tier.cluster_state
-    assert (tier.epoch, tier.location, tier.halted) == (1, "store", False)
+    offloading = databases.default.offloading.cluster_state
+    assert (offloading.epoch, offloading.location, offloading.halted) == (1, "store", False)
 
 
 def test_a_joint_commit_is_a_duplicate_even_where_its_id_has_expired(databases):

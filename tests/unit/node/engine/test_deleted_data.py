@@ -26,7 +26,7 @@ from tests.support.engine_commands import finish, p64
 from tests.support.engine_writer import EngineWriter, batches
 from tests.support.memory_store import MemoryStore
 from tests.unit.node.engine.catalog_commands import apply, create, drop, enable_databases
-from tests.unit.node.engine.tier_commands import TOKEN, tier_command
+from tests.unit.node.engine.offload_commands import TOKEN, offload_command
 
 #: The budget of one step, and the number of range deletions in a whole test.
 MAX_SKIPPED_KEYS, MAX_READ_BYTES, MAX_RANGE_DELETIONS = 9000, 1 << 20, 40
@@ -75,7 +75,7 @@ def write_blobs(writer, count):
         blobs = {p64(oid): writer.upload(os.urandom(500 if oid > 300 else 20_000)) for oid in batch}
         tid = writer.commit(pb.NewRecord(oid=oid, data=b"blob", blob=blob) for oid, blob in blobs.items())
         rows = [pb.OffloadedBlob(oid=oid, serial=tid, size=b.size, crc32c=b.crc32c) for oid, b in blobs.items()]
-        marks.append(pb.MarkOffloaded(folder=writer.engine.tier.folder, blobs=rows, cursor=tid))
+        marks.append(pb.MarkOffloaded(folder=writer.engine.offloading.folder, blobs=rows, cursor=tid))
     writer.databases.flush()
     return oids, marks
 
@@ -121,9 +121,9 @@ def removed_blobs(writer, size):
 
 
 def offload(writer, marks):
-    apply(writer.databases, tier_command(begin="store"))
+    apply(writer.databases, offload_command(begin="store"))
     for mark in marks:
-        yield writer.apply(tier=pb.TierCommand(tier=pb.Tier(epoch=1, token=TOKEN, mark=mark)))
+        yield writer.apply(offload=pb.OffloadCommand(request=pb.Tier(epoch=1, token=TOKEN, mark=mark)))
 
 
 def offloaded_blobs(writer, size):
@@ -196,7 +196,7 @@ def read_invalidations(writer):
 
 
 def list_offloaded_blobs(writer):
-    return writer.engine.tier.list_blobs(None, 100)
+    return writer.engine.offloading.list_blobs(None, 100)
 
 
 def find_garbage(writer):

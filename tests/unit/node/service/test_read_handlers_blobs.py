@@ -14,7 +14,7 @@ from raftstorage.proto import storage_pb2 as pb
 from tests.support.engine_commands import feed, p64
 from tests.support.engines import MemoryEngine
 from tests.unit.node.engine.blob_commands import blob_keys, commit, upload, with_blob
-from tests.unit.node.engine.tier_commands import mark, tier_command
+from tests.unit.node.engine.offload_commands import mark, offload_command
 
 
 def read_page(engine, **fields):
@@ -39,7 +39,7 @@ def test_a_page_includes_only_small_local_intact_blobs(state):
     engine = MemoryEngine()
     feed(engine, *upload(data), *commit(10, with_blob(1, data)))
     if state == "offloaded":
-        feed(engine, tier_command(begin="store"), mark(10, data=data))
+        feed(engine, offload_command(begin="store"), mark(10, data=data))
     elif state == "corrupt":
         engine.state.store.write([("blobs", blob_key(*blob_keys(engine), 0), b"corrupt")])
     feed(engine, *upload(b"next"), *commit(11, with_blob(2, b"next")))

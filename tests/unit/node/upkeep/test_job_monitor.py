@@ -10,7 +10,7 @@ import pytest
 from raftstorage.node.options import NodeOptions
 from raftstorage.node.upkeep import job_timers
 from raftstorage.node.upkeep.job_monitor import JobMonitor
-from raftstorage.proto.storage_pb2 import Subscription, TierState
+from raftstorage.proto.storage_pb2 import OffloadState, Subscription
 
 DAY = 86_400
 LATE = b"1" * 8
@@ -27,7 +27,7 @@ class Mocks:
         engine = SimpleNamespace(
             last_tid=LATE,
             subscriptions=SimpleNamespace(by_name={"backup": self.backup}),
-            tier=SimpleNamespace(cluster_state=TierState()),
+            offloading=SimpleNamespace(cluster_state=OffloadState()),
         )
         self.rows = {0: SimpleNamespace(name="shop")}
         self._databases: Any = SimpleNamespace(

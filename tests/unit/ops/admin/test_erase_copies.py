@@ -5,7 +5,7 @@ from raftstorage.proto import admin_pb2 as pb
 
 
 def test_each_known_copy_is_listed_once_and_a_backup_with_its_retention():
-    status = pb.StatusReply(tier=pb.TierStatus(location="s3://bucket/blobs"))
+    status = pb.StatusReply(offloading=pb.OffloadStatus(location="s3://bucket/blobs"))
     options = {"backup": "s3://bucket/all", "backup-keep": "7d,4w", "backup-image": "on"}
     status.upkeep.settings.options.update(options)
     for folder in ("", f"/databases/{'a' * 32}"):

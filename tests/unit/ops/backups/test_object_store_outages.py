@@ -8,7 +8,7 @@ import threading
 import pytest
 from raftstorage.client import open as open_database
 from raftstorage.client.backup.locations import open_store
-from raftstorage.node.service.reads import tier_reader
+from raftstorage.node.service.reads import blob_store_reader
 from raftstorage.node.upkeep.runner import SILENCE_SECONDS
 from raftstorage.proto.stores import bucket as bucket_module
 from raftstorage.proto.stores import retries
@@ -155,8 +155,8 @@ def test_a_credential_that_expires_is_not_retried(s3, store):
 def test_a_node_keeps_its_own_limits(s3, bucket, store):
     fail_requests(s3, FAULTS["503"])
     with pytest.raises(Unavailable):
-        open_blob_store(bucket, tier_reader.RETRY_POLICY).read("folder/old", 0, 9)
-    assert len(s3.requests) <= tier_reader.RETRY_POLICY[2] + 1
+        open_blob_store(bucket, blob_store_reader.RETRY_POLICY).read("folder/old", 0, 9)
+    assert len(s3.requests) <= blob_store_reader.RETRY_POLICY[2] + 1
 
 
 def test_a_job_waits_only_once_for_a_store_that_stays_down(rapid_short_retries, s3, bucket, store, monkeypatch):

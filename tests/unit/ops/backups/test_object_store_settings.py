@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import google_crc32c
 import pytest
 from raftstorage.client.backup.locations import open_store
-from raftstorage.ops.tier import repair
+from raftstorage.ops.offloading import repair
 from raftstorage.proto.stores.directory import DirectoryStore
 from raftstorage.proto.stores.interface import Archived, Exists, Refused, StoreError, Unavailable
 from raftstorage.proto.stores.locations import open_blob_store

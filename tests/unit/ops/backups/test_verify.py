@@ -25,7 +25,7 @@ from raftstorage.ops.backups.restore import _Source
 from raftstorage.ops.backups.verify import verify
 from raftstorage.ops.backups.writer import back_up
 
-from tests.support.blob_tier import run
+from tests.support.offloading import run
 from tests.unit.ops.backups.comparison import digest
 
 pytestmark = pytest.mark.integration

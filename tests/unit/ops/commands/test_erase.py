@@ -17,9 +17,9 @@ from raftstorage.ops.admin.erase import erase_cluster
 from raftstorage.proto import storage_pb2 as pb
 from ZODB.utils import z64
 
-from tests.support.blob_tier import run
 from tests.support.canaries import embed, find_canaries, new_canary
 from tests.support.erasure_model import ModelDatabase, check_erased
+from tests.support.offloading import run
 
 pytestmark = pytest.mark.integration
 THREE_NODES = pytest.mark.nodes(count=3)

@@ -12,8 +12,8 @@ from raftstorage.client import ClientStorage
 from raftstorage.proto.kept_garbage import REASONS, KeepReason
 from raftstorage.proto.tids import Z64
 
-from tests.support.blob_tier import run
 from tests.support.commits import commit
+from tests.support.offloading import run
 
 pytestmark = pytest.mark.integration
 ITEMS = 20

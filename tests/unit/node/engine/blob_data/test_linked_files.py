@@ -24,7 +24,7 @@ class Rig:
         self.store.blob_files = Mock(
             sizes=self.sizes.copy, remove=self._remove, read=lambda _, at, size: bytes(size)
         )
-        shared = Mock(store=self.store, format=0, tier=Mock(epoch=epoch))
+        shared = Mock(store=self.store, format=0, offload_state=Mock(epoch=epoch))
         self.files = LinkedFiles(shared, Mock(has_had_named_databases=False))
         self.files.log_segments = Mock(file_names=set(in_log), locate_entry=lambda name: ("path", name, 0))
 

@@ -1,1 +1,0 @@
-"""The blob tier: moves old blobs from the nodes to a blob store, and checks, repairs and cleans that store."""
