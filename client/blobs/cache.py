@@ -60,7 +60,7 @@ class BlobDirectory:
 
     Args:
         path: The directory, which is created if necessary.
-        cluster_id: The cluster that the blobs belong to.
+        database_id: The database that the blobs belong to.
         fetch: Downloads a blob.
         timelines: Timeline ids of the database. Another cluster's directory is accepted if it has one of them.
         fetch_checksum: Used to verify the files of other writers.
@@ -81,7 +81,7 @@ class BlobDirectory:
     def __init__(
         self,
         path: str | os.PathLike[str],
-        cluster_id: str,
+        database_id: str,
         fetch: FetchBlob,
         *,
         timelines: Collection[str] = (),
@@ -109,7 +109,7 @@ class BlobDirectory:
         self._evictor: CacheEvictor | None = None
         try:
             _check_rename_support(self._staging, base)
-            _check_cluster_marker(base, cluster_id, timelines, self._staging, self._syncs_markers)
+            _check_cluster_marker(base, database_id, timelines, self._staging, self._syncs_markers)
             stated = _read_or_create_marker(base / files.LAYOUT_MARKER, layout, self._staging, self._syncs_markers)
             self._fshelper = files.FilesystemHelper(str(base), stated if shared else CACHE_LAYOUT)
             self.fshelper.create()
@@ -414,18 +414,18 @@ def _check_rename_support(staging: StagingDirectory, base: Path) -> None:
 
 
 def _check_cluster_marker(
-    base: Path, cluster_id: str, timelines: Collection[str], staging: StagingDirectory, syncs: bool
+    base: Path, database_id: str, timelines: Collection[str], staging: StagingDirectory, syncs: bool
 ) -> None:
     """Record the cluster id in a new directory, or raise WrongCluster if the directory is another cluster's.
 
     Another cluster's directory is accepted if its timeline is in `timelines`, because that cluster is then another
     site of the same database.
     """
-    recorded = _read_or_create_marker(base / CLUSTER_MARKER, cluster_id, staging, syncs)
+    recorded = _read_or_create_marker(base / CLUSTER_MARKER, database_id, staging, syncs)
     marker = base / TIMELINE_MARKER
-    if recorded != cluster_id and not (exists(marker) and marker.read_text().strip() in timelines):
+    if recorded != database_id and not (exists(marker) and marker.read_text().strip() in timelines):
         raise WrongCluster(
-            f"the blob directory {base} holds blobs of another database (id {recorded}, not {cluster_id}). A "
+            f"the blob directory {base} holds blobs of another database (id {recorded}, not {database_id}). A "
             "restored or re-created database has a new id: configure a new directory, and keep the old directory"
         )
 

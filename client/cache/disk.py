@@ -52,7 +52,7 @@ class CacheOrigin(NamedTuple):
     Holds the cluster id, the tid at which the records were current, and the database's timeline id, if any.
     """
 
-    cluster_id: str
+    database_id: str
     tid: bytes
     timeline: str = ""
 
@@ -79,7 +79,7 @@ class _Metadata(NamedTuple):
     """The cache file's metadata. The field names are keys in the `meta` table.
 
     Attributes:
-        cluster_id: The cluster id, followed by "/" and the timeline id if there is one.
+        cluster_id: The database id, followed by "/" and the timeline id if there is one.
         known: The tid at which the records were current.
         records: The sum of the records' checksums, which detects records left from an earlier save.
         order: The concatenated oids, least used first. May be empty.
@@ -157,14 +157,14 @@ class CacheFile:
             return None
         cache.restore(metadata.known, contents)
         self._saved_checksum = metadata.checksum()
-        cluster_id, _, timeline = metadata.cluster_id.partition("/")
+        database_id, _, timeline = metadata.cluster_id.partition("/")
         self.epoch = metadata.epoch
-        return CacheOrigin(cluster_id, metadata.known, timeline)
+        return CacheOrigin(database_id, metadata.known, timeline)
 
     def save(
         self,
         cache: RecordCache,
-        cluster_id: str,
+        database_id: str,
         timeline: str = "",
         describe_epoch: Callable[[bytes], bytes] = lambda tid: b"",
         *,
@@ -175,7 +175,7 @@ class CacheFile:
         Pass `final=True` for the last save. The usage order of the records is then saved too.
         """
         known, dirty = cache.take_dirty()
-        origin = f"{cluster_id}/{timeline}" if timeline else cluster_id
+        origin = f"{database_id}/{timeline}" if timeline else database_id
         metadata = _Metadata(
             origin, known, 0, b"".join(cache.oids_by_usage()) if final else b"", describe_epoch(known)
         )

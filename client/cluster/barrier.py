@@ -62,10 +62,14 @@ class ReadBarrier:
         Returns the tid of each of them, and of this barrier. It is b"" if a barrier must send its own request,
         for example because it has other credentials.
         """
-        host_id, leader_id = self._cluster.host_id, self._replicas.table.leader_id
+        host_cluster_id, leader_id = self._cluster.host_cluster_id, self._replicas.table.leader_id
         covered: dict[ReadBarrier, pb.OtherDatabase] = {}
         for each in barriers:
-            if each is self or len(covered) >= MAX_BARRIER_DATABASES or each._cluster.host_id != host_id:
+            if (
+                each is self
+                or len(covered) >= MAX_BARRIER_DATABASES
+                or each._cluster.host_cluster_id != host_cluster_id
+            ):
                 continue
             if (described := each._describe_session(leader_id)) is not None:
                 covered[each] = described
@@ -123,7 +127,7 @@ class ReadBarrier:
         """
         started, deadline = time.perf_counter(), time.monotonic() + timeout
         target = latest = fetched or self._latest_tid_query.fetch(
-            self._cluster.host_id, self._cluster.wait_timeout
+            self._cluster.host_cluster_id, self._cluster.wait_timeout
         )
         while latest:
             try:
@@ -136,7 +140,7 @@ class ReadBarrier:
                 if not fetched:
                     self._cluster.record_latency("read_barrier", started)
                 return True
-            latest = self._latest_tid_query.fetch(self._cluster.host_id, self._cluster.wait_timeout)
+            latest = self._latest_tid_query.fetch(self._cluster.host_cluster_id, self._cluster.wait_timeout)
         now = time.perf_counter()
         self._cluster.metrics.uncounted_fallbacks.append(now - started)
         self._cluster.publish_metrics_if_due(now)

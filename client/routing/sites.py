@@ -10,7 +10,7 @@ from raftstorage.proto import storage_pb2 as pb
 class Site(NamedTuple):
     """A cluster, as described by one of its nodes."""
 
-    cluster_id: str
+    database_id: str
     leader: pb.Leader
 
     @property
@@ -52,7 +52,7 @@ class Site(NamedTuple):
 
     def newer_of(self, reported: Site) -> Site:
         """Return `reported`, unless it describes this same cluster and comes from a lagging node."""
-        is_lagging = self.cluster_id == reported.cluster_id and reported._freshness() < self._freshness()
+        is_lagging = self.database_id == reported.database_id and reported._freshness() < self._freshness()
         return self if is_lagging else reported
 
     def _freshness(self) -> tuple[int, bool, set[str]]:
@@ -79,7 +79,7 @@ def is_successor(theirs: Site, mine: Site | None) -> bool:
         return False
     if mine is None:
         return theirs.lineage.promoted_at > 0
-    if theirs.cluster_id == mine.cluster_id or not theirs.names & mine.names:
+    if theirs.database_id == mine.database_id or not theirs.names & mine.names:
         return False
     if mine.role.replication_id:
         return theirs.lineage.promoted_at >= mine.lineage.other_promoted_at

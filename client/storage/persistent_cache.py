@@ -104,13 +104,13 @@ def _open_with_saved_cache(
     _subscribe_cache(cluster, cache)
     try:
         cluster.open(timeout=timeout, since=origin.tid, timeline_id=origin.timeline, epoch=file.epoch)
-        if cluster.cluster_id != origin.cluster_id:
+        if cluster.database_id != origin.database_id:
             raise CacheResumeFailed("the file belongs to another cluster")
         if not _has_transaction(cluster, origin.tid):
             raise CacheResumeFailed("the cluster was rolled back and has diverged since the file was written")
     except (CacheResumeFailed, RequestRefused, DataCorrupt, ClientDisconnected, WrongCluster) as error:
         cluster.close()
-        if not cluster.cluster_id and not isinstance(error, WrongCluster):
+        if not cluster.database_id and not isinstance(error, WrongCluster):
             raise  # no node was reachable, so the file may still be valid
         log.warning("discarding the persistent cache: %s", error)
         return None
@@ -149,7 +149,7 @@ class CacheSaver:
                 self._file.close()
 
     def _describe_origin(self) -> tuple[str, str, Callable[[bytes], bytes]]:
-        return self._cluster.cluster_id, self._cluster.timeline_id, self._cluster.describe_epoch
+        return self._cluster.database_id, self._cluster.timeline_id, self._cluster.describe_epoch
 
     def _run(self) -> None:
         written, interval = self._cache.invalidated_through, SAVE_INTERVAL_SECONDS

@@ -75,7 +75,7 @@ def undo(
     """
     newest_first = sorted(set(tids), reverse=True)
     storages = [storage, *others]
-    if len({each.cluster.cluster_id for each in storages}) < len(storages):
+    if len({each.cluster.database_id for each in storages}) < len(storages):
         raise CommandError("a database is given twice: remove it from --with", 2)
     parts = [[tid for tid in newest_first if _has_transaction(each, tid)] for each in storages]
     if missing := set(tids).difference(*parts):

@@ -284,7 +284,7 @@ class Offloader:
             yield self._cluster
             return
         with self._open_database(database.name) as connection:
-            if connection.cluster_id != database.folder:  # its blobs could overwrite those of `database`
+            if connection.database_id != database.folder:  # its blobs could overwrite those of `database`
                 raise ClientDisconnected(f"the name {database.name} now belongs to another database")
             yield OffloadClient(connection)
 

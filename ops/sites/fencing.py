@@ -99,12 +99,12 @@ def find_primary(address: str, connect: Callable[[str], Cluster]) -> FoundSite:
             role = get_site_role(cluster)
             if not (role.replication_id or role.is_fenced):
                 return FoundSite(address, is_confirmed=True)
-            if cluster.cluster_id in visited:
+            if cluster.database_id in visited:
                 # A fenced site points to its successor, which still replicates from it.
                 return FoundSite(role.site if role.is_fenced else address)
             if describe_distrust(cluster, role):
                 return FoundSite(role.site, is_trusted=False)
-            visited.add(cluster.cluster_id)
+            visited.add(cluster.database_id)
             address = role.site
     return FoundSite(address)
 
@@ -125,4 +125,4 @@ def fence_id(cluster: Cluster, takeover_id: bytes) -> bytes:
 
 
 def _fence_id_prefix(cluster: Cluster) -> bytes:
-    return _FENCE_ID_MARKER + hashlib.sha256(cluster.cluster_id.encode()).digest()[:_CLUSTER_HASH_BYTES]
+    return _FENCE_ID_MARKER + hashlib.sha256(cluster.database_id.encode()).digest()[:_CLUSTER_HASH_BYTES]

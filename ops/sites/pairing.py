@@ -111,7 +111,7 @@ class SiteCatalog:
             manifest = self._open_backups().checked_archive(database.id).manifest
             return manifest.recorded.epoch_ids | ({manifest.timeline_id, manifest.origin} - {""}), False
         with self._connect(database.location) as cluster:
-            if cluster.cluster_id != database.id:
+            if cluster.database_id != database.id:
                 raise NoSuchDatabase(f"the database {database.location} was replaced while it was being read")
             return read_position(cluster).epoch_ids | timeline_ids(cluster), bool(cluster.site.lineage.origin)
 

@@ -127,7 +127,9 @@ class CounterScenario:
         """Return False if the transaction must vote."""
         replicas, queue, key = client.replicas, client.invalidations, work.transaction_id
         work.offer_counters(
-            pb.Counters(oids=attempt.changes, host_id=replicas.limits.host_id, term=replicas.table.term)
+            pb.Counters(
+                oids=attempt.changes, host_cluster_id=replicas.limits.host_cluster_id, term=replicas.table.term
+            )
         )
         first = commits.FirstAttempt(can_vote=True, lock_wait_seconds=0.1)
         request = commits.CommitRequest(key, work.body, client.commit_timeout, first=first)

@@ -95,7 +95,7 @@ class SiteSwitch:
 
     def record_report(self, leader: pb.Leader) -> None:
         """Record what a node of the client's site reports."""
-        reported = Site(self._history.cluster_id, leader)
+        reported = Site(self._history.database_id, leader)
         self.current = reported if self.current is None else self.current.newer_of(reported)
         if self.current.accepts_writes:
             self._last_primary = self.current
@@ -139,7 +139,7 @@ class SiteSwitch:
         # If the client never reached its own site, keep the cache file's timeline id, so that the nodes can check
         # it.
         if mine is not None:
-            history.cluster_id = theirs.cluster_id
+            history.database_id = theirs.database_id
             history.timeline_id = theirs.leader.timeline_id
         where = ",".join(promotion.other.addresses)
         has_ids = theirs.lineage.ids_differ_until <= self.tid_at_arrival

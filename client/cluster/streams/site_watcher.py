@@ -56,7 +56,7 @@ class SiteWatcher:
         self._loop = loop
         self._hello = hello
         self._changed = changed
-        self._cluster_ids: dict[Connection, str] = {}
+        self._database_ids: dict[Connection, str] = {}
 
     def start(self, known: Site | None = None) -> None:
         """Connect to the site. `known` is its last known state, whose members are contacted as well."""
@@ -87,13 +87,13 @@ class SiteWatcher:
         One empty node does not show that the site is empty, because that node may be joining.
         """
         return self.has_transactions or all(
-            each in self._cluster_ids or each.replica.last_error for each in self.connections
+            each in self._database_ids or each.replica.last_error for each in self.connections
         )
 
     def hello(self) -> pb.Hello:
         hello = pb.Hello()
         hello.CopyFrom(self._hello)
-        hello.cluster_id, hello.timeline_id, hello.after_tid, hello.looks_out = "", "", b"", True
+        hello.database_id, hello.timeline_id, hello.after_tid, hello.looks_out = "", "", b"", True
         hello.database = self.other.database
         return hello
 
@@ -101,16 +101,16 @@ class SiteWatcher:
         if connection.replica.is_former_member(each.replica for each in self.connections):
             self._dial_members(welcome.leader)
             raise FormerMember(welcome.node_id)
-        self._cluster_ids[connection] = welcome.cluster_id
+        self._database_ids[connection] = welcome.database_id
         self.has_transactions |= welcome.last_tid > Z64
-        self._update_site(Site(welcome.cluster_id, welcome.leader))
+        self._update_site(Site(welcome.database_id, welcome.leader))
 
     def on_disconnected(self, connection: Connection, error: BaseException | None) -> None:
         self._changed()
 
     def on_event(self, connection: Connection, event: pb.Event) -> None:
         if event.HasField("leader"):
-            self._update_site(Site(self._cluster_ids[connection], event.leader))
+            self._update_site(Site(self._database_ids[connection], event.leader))
 
     def _update_site(self, reported: Site) -> None:
         self.site = reported if self.site is None else self.site.newer_of(reported)

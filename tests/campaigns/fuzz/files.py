@@ -29,7 +29,7 @@ class DamagedCache(DamageHarness):
         cache = RecordCache()
         cache.restore(self._ORIGIN.tid, list(self._RECORDS.items()))
         with closing(CacheFile.open(self._path)) as file:
-            file.save(cache, self._ORIGIN.cluster_id, final=True)
+            file.save(cache, self._ORIGIN.database_id, final=True)
         self._intact = self._path.read_bytes()
 
     def check(self, data: bytes) -> bool:

@@ -339,7 +339,7 @@ def test_other_protocol_version(small_cluster: LocalCluster, raw: Callable[..., 
 
 
 def test_other_cluster(small_cluster: LocalCluster, raw: Callable[..., Any]) -> None:
-    code, message = refused(raw, small_cluster.address(0), cluster_id="f" * 32)
+    code, message = refused(raw, small_cluster.address(0), database_id="f" * 32)
     assert code == grpc.StatusCode.FAILED_PRECONDITION.value[0]
     assert "cluster" in message
 

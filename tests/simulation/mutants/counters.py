@@ -28,8 +28,8 @@ def reports_a_failed_merge_as_a_conflict() -> AbstractContextManager[object]:
 
 
 def lets_any_leader_merge_counters() -> AbstractContextManager[object]:
-    def take(transaction, host_id, term):
-        return counters.take_counters(transaction, host_id, transaction.counters.term)
+    def take(transaction, host_cluster_id, term):
+        return counters.take_counters(transaction, host_cluster_id, transaction.counters.term)
 
     return mock.patch.object(handlers, "take_counters", take)
 

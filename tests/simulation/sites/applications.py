@@ -98,7 +98,7 @@ class Application:
 
     def _begin(self, storage: ClientStorage) -> DatabaseState:
         """Return a new transaction's snapshot, and check that it only goes back if a rollback was reported."""
-        self._check_site(storage.cluster.cluster_id[0])
+        self._check_site(storage.cluster.database_id[0])
         storage.lastTransaction()
         storage.sync()
         tid, rollback_count = storage.lastTransaction(), storage.cluster.invalidations.rollback_count
@@ -279,7 +279,7 @@ class Writer(Application):
 
     def _new(self, storage: ClientStorage, work: Any, refers_to: list[bytes]) -> bytes:
         oid = storage.new_oid()
-        site_state = self._oracle.sites[storage.cluster.cluster_id[0]]
+        site_state = self._oracle.sites[storage.cluster.database_id[0]]
         is_given = oid in self._results.oids and not self._oracle.forced_at
         if is_given or (site_state.name in self._oracle.writing and oid in site_state.last.state):
             raise Violation(f"{self._name} is allocated oid {oid.hex()}, which was already used")

@@ -78,11 +78,11 @@ def test_databases_have_their_own_objects_history_and_identity(hosting: Hosting,
         == len({each.timeline_id for each in clusters})
         == 3
     )
-    assert {each.host_id for each in clusters} == {clusters[2].cluster_id}
+    assert {each.host_cluster_id for each in clusters} == {clusters[2].database_id}
     listed = {each.name: each for each in hosting.catalog.list().databases}
     assert list(listed) == ["1", "blog", "shop"]
     for name, db in databases.items():
-        assert (listed[name].id, listed[name].last_tid) == (db.storage.cluster.cluster_id, db.lastTransaction())
+        assert (listed[name].id, listed[name].last_tid) == (db.storage.cluster.database_id, db.lastTransaction())
 
 
 def test_a_lock_in_one_database_does_not_block_another(hosting: Hosting) -> None:
@@ -205,10 +205,10 @@ def test_a_new_database_under_an_old_name_is_not_mistaken_for_the_old_one(
     files = {"cache_path": tmp_path / "cache", "blob_dir": tmp_path / "blobs"}
     with closing(hosting.database("shop", **files)) as db:
         write(db, old=True)
-        old_id = db.storage.cluster.cluster_id
+        old_id = db.storage.cluster.database_id
     hosting.catalog.drop("shop", force=True)
     hosting.catalog.create(["shop"])
-    assert hosting.handshake(database="shop", cluster_id=old_id).failure.reason == pb.WRONG_CLUSTER
+    assert hosting.handshake(database="shop", database_id=old_id).failure.reason == pb.WRONG_CLUSTER
     with pytest.raises(CatalogRefused, match="another database"):
         hosting.catalog.drop("shop", id=old_id)
     with pytest.raises(WrongCluster, match="the blob directory"):

@@ -138,7 +138,7 @@ def test_a_cache_that_is_ahead_of_the_cluster_is_not_used(
     origin = file.load(cache)
     assert origin is not None
     cache.start(b"\x7f" + bytes(7))
-    file.save(cache, origin.cluster_id)
+    file.save(cache, origin.database_id)
     file.close()
     second = open_storage()
     assert root(second) == {"n": 1}

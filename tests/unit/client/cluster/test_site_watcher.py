@@ -28,6 +28,6 @@ def test_one_empty_node_does_not_show_that_the_site_has_no_transactions(last_tid
         if last_tid == "unreachable":
             connection.replica.last_error = "connection refused"
         else:
-            watcher.on_connected(connection, pb.Welcome(cluster_id="other", last_tid=p64(last_tid)))
+            watcher.on_connected(connection, pb.Welcome(database_id="other", last_tid=p64(last_tid)))
         found.append(watcher.has_transactions if watcher.is_probed else "unknown")
     assert found == expected

@@ -11,7 +11,7 @@ from raftstorage.proto.tids import Z64
 
 OLDER, SEEN, NEWER = (number.to_bytes(8) for number in (4, 5, 6))
 CLIENT = ClientState("a:1", SEEN, "ours", "mine", True, SEEN, Z64, (), (), False, False)
-OPENING = {"cluster_id": "", "is_started": False, "has_pending_addresses": True}
+OPENING = {"database_id": "", "is_started": False, "has_pending_addresses": True}
 UNCONFIRMED_OTHER = {"other_tids": (SEEN,), "unconfirmed_ids": (3,)}
 MAJORITY = {"node_id": 1, "members": [{"node_id": node} for node in (1, 2, 3)]}
 RESTORED = {"set_back": True, "leader": MAJORITY}
@@ -23,7 +23,7 @@ AHEAD = {"timeline_id": "next", "past_timeline_ids": ["mine"], "other_tids": (SE
 def check(function, client, welcome, expected):
     """Call `function` for a client and a node that agree, except in the given fields."""
     fields = {
-        "cluster_id": "ours",
+        "database_id": "ours",
         "node_id": 1,
         "last_tid": SEEN,
         "leader": {"node_id": 1, "timeline_id": "mine"},
@@ -51,8 +51,8 @@ def test_the_highest_common_protocol_is_chosen():
 @pytest.mark.parametrize(
     ("client", "welcome", "expected"),
     [
-        ({}, {"cluster_id": "other"}, WrongCluster),
-        (OPENING, {"cluster_id": "other"}, None),
+        ({}, {"database_id": "other"}, WrongCluster),
+        (OPENING, {"database_id": "other"}, None),
         ({}, with_members("a:1", "b:1"), None),
         ({}, with_members("b:1", "a:1"), Reconnect),
         ({}, with_members("b:1", "a:1", ip=""), None),
@@ -61,7 +61,7 @@ def test_the_highest_common_protocol_is_chosen():
         (OPENING, with_members("a:1"), Reconnect),
         (OPENING, with_members("a:1", "b:1"), None),
         (OPENING | {"has_pending_addresses": False}, with_members("a:1"), None),
-        (OPENING | {"cluster_id": "ours"}, with_members("a:1"), None),
+        (OPENING | {"database_id": "ours"}, with_members("a:1"), None),
         (OPENING | {"is_started": True}, with_members("a:1"), None),
     ],
 )
@@ -121,7 +121,7 @@ def test_a_client_follows_only_a_change_of_the_whole_cluster(client, welcome, ex
         ({}, {"packed": SEEN}, False),
         ({}, {"last_tid": SEEN}, False),
         ({"gap_end": NEWER}, {}, False),
-        ({"cluster_id": ""}, {}, False),
+        ({"database_id": ""}, {}, False),
         ({"after_tid": b""}, {"common_tid": OLDER}, False),
         ({"after_tid": Z64, "latest": Z64}, {}, False),
         ({"after_tid": OLDER}, {"common_tid": OLDER}, False),

@@ -19,7 +19,7 @@ PACKED = {"packed": p64(30), "last_tid": p64(30), "common_tid": b""}
 def create_history(state: str) -> ClientHistory:
     """Return a client that knows the tids up to 10 from the epoch "first", and up to 20 from "second"."""
     history = ClientHistory(InvalidationQueue())
-    history.cluster_id = "ours"
+    history.database_id = "ours"
     history.timeline_id = "mine"
     history.record_epoch(EpochRange(b"first", p64(5), p64(10)))
     history.record_epoch(EpochRange(b"second", p64(10), p64(20)))
@@ -31,7 +31,7 @@ def create_history(state: str) -> ClientHistory:
 
 
 def judge_welcome(fields, after_tid=20, others=()):
-    agreeing = {"cluster_id": "ours", "last_tid": p64(20), "leader": {"node_id": 1, "timeline_id": "mine"}}
+    agreeing = {"database_id": "ours", "last_tid": p64(20), "leader": {"node_id": 1, "timeline_id": "mine"}}
     contact = Contact("a:1", p64(after_tid), others, is_leader_connected=bool(others))
     return create_history("started").judge_welcome(contact, pb.Welcome(**agreeing | fields))
 
@@ -58,7 +58,7 @@ def test_the_verdict_on_a_welcome(fields, after_tid, verdict, timeline):
 @pytest.mark.parametrize(
     ("fields", "others"),
     [
-        pytest.param({"cluster_id": "theirs"}, (), id="another cluster"),
+        pytest.param({"database_id": "theirs"}, (), id="another cluster"),
         pytest.param({"leader": {"timeline_id": "theirs"}}, (), id="another timeline"),
         pytest.param({"set_back": True}, [Replica("b:1", applied_tid=p64(20))], id="only this node was reverted"),
     ],

@@ -235,7 +235,7 @@ class Recovery(ExitStack):
         wait(threads, SWITCH_SECONDS)
 
     def _save_cache(self):
-        assert self._cache_file.save(self.cache, self._client.storage.cluster.cluster_id)
+        assert self._cache_file.save(self.cache, self._client.storage.cluster.database_id)
 
     def store_late_answers(self):
         """Finish the loads that transactions have begun so far. A lagging replica calls each revision current."""

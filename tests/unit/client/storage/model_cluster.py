@@ -237,7 +237,7 @@ class ModelCluster:
         welcome = pb.Welcome(
             protocol_version=PROTOCOL_VERSION,
             level=FEATURE_LEVEL,
-            cluster_id="ab" * 16,
+            database_id="ab" * 16,
             node_id=self._leader,
             leader={"term": self._term, "node_id": self._leader, "members": members},
             last_tid=self.last,

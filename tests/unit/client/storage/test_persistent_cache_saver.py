@@ -21,7 +21,7 @@ OLDER, SAVED, NEWER = (number.to_bytes(8) for number in (4, 5, 6))
 
 
 @pytest.mark.parametrize(
-    ("cluster_id", "error", "heads", "outcome"),
+    ("database_id", "error", "heads", "outcome"),
     [
         ("ours", None, {"transactions": [{"tid": SAVED}]}, "resumed"),
         ("ours", None, {"packed": SAVED}, "resumed"),
@@ -33,12 +33,12 @@ OLDER, SAVED, NEWER = (number.to_bytes(8) for number in (4, 5, 6))
     ],
 )
 def test_a_file_is_used_only_if_its_transaction_is_in_the_same_cluster(
-    monkeypatch, cluster_id, error, heads, outcome
+    monkeypatch, database_id, error, heads, outcome
 ):
     file = Mock(load=lambda cache: CacheOrigin("ours", SAVED))
     monkeypatch.setattr(persistent_cache, "_open_cache_file", lambda path: file)
     monkeypatch.setattr(persistent_cache, "CacheSaver", Mock())
-    first, second = Mock(cluster_id=cluster_id), Mock(invalidations=Mock(last=NEWER))
+    first, second = Mock(database_id=database_id), Mock(invalidations=Mock(last=NEWER))
     first.open.side_effect, first.read.return_value = error, pb.Event(heads=heads)
     with pytest.raises(ClientDisconnected) if outcome == "raised" else nullcontext():
         cluster, cache, _ = persistent_cache.open_cached(iter([first, second]).__next__, 1000, "unused", 1)
@@ -46,14 +46,14 @@ def test_a_file_is_used_only_if_its_transaction_is_in_the_same_cluster(
         assert cluster.invalidations.on_change == cache.invalidate
         assert outcome == "resumed" or cache.invalidated_through == NEWER
     assert (first.close.called, file.close.called) == (outcome != "resumed", outcome == "raised")
-    assert error or cluster_id == "other" or first.read.call_args.args[0].message.count == 1
+    assert error or database_id == "other" or first.read.call_args.args[0].message.count == 1
 
 
 @pytest.fixture
 def saver(monkeypatch):
     for name in ("threading", "atexit", "time"):
         monkeypatch.setattr(persistent_cache, name, Mock())
-    return CacheSaver(Mock(), RecordCache(), Mock(cluster_id="ours", timeline_id="mine"))
+    return CacheSaver(Mock(), RecordCache(), Mock(database_id="ours", timeline_id="mine"))
 
 
 @pytest.mark.parametrize(

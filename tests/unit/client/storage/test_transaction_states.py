@@ -94,7 +94,7 @@ class Site:
         """Restore the disk. Other clients use the node at another address first, so ours reconnects last."""
         nodes = self.nodes
         with contextlib.closing(self.open()) as db:
-            cluster_id = db.storage.cluster.host_id
+            cluster_id = db.storage.cluster.host_cluster_id
         nodes.stop(1)
         shutil.rmtree(self.directory / "node-1")
         (self.directory / "copy").rename(self.directory / "node-1")

@@ -218,7 +218,7 @@ def test_streams_that_begin_with_anything_but_a_good_hello(fuzzed: FuzzedNode) -
         protocol_version=st.one_of(st.just(PROTOCOL_VERSION), fuzz.small),
         min_protocol_version=st.one_of(st.just(0), fuzz.small),
         client_id=st.one_of(st.just("0" * 32), st.text(max_size=40)),
-        cluster_id=st.one_of(st.just(""), st.just("f" * 32), st.text(max_size=200)),
+        database_id=st.one_of(st.just(""), st.just("f" * 32), st.text(max_size=200)),
         after_tid=fuzz.octets,
         read_only=st.booleans(),
     )
@@ -247,7 +247,7 @@ def test_streams_that_begin_with_anything_but_a_good_hello(fuzzed: FuzzedNode) -
             and first.id
             and fuzz.has_common_protocol(hello)
             and good_id
-            and hello.cluster_id in ("", fuzzed.node.identity.cluster_id)
+            and hello.database_id in ("", fuzzed.node.identity.cluster_id)
             and len(hello.after_tid) in (0, 8)
         )
 
@@ -304,8 +304,8 @@ def test_arbitrary_bytes_as_an_admin_request(fuzzed: FuzzedNode, method: str) ->
     assert (code, found) == (grpc.StatusCode.INVALID_ARGUMENT, [])
 
 
-def test_a_hello_with_a_long_cluster_id(fuzzed: FuzzedNode) -> None:
-    _got, code, _details = fuzzed.talk([hello_batch(cluster_id="f" * 30_000)], 1 << 30)
+def test_a_hello_with_a_long_database_id(fuzzed: FuzzedNode) -> None:
+    _got, code, _details = fuzzed.talk([hello_batch(database_id="f" * 30_000)], 1 << 30)
     assert code in (grpc.StatusCode.FAILED_PRECONDITION, grpc.StatusCode.INVALID_ARGUMENT)
 
 

@@ -116,7 +116,7 @@ class Site(ExitStack):
         storage = ClientStorage(node._address, blob_dir=blob_dir, **{"storage": name} if name != "1" else {})
         with closing(storage):
             cluster = storage.cluster
-            identities = {cluster.cluster_id, *read_position(cluster).epoch_ids}
+            identities = {cluster.database_id, *read_position(cluster).epoch_ids}
             if storage.lastTransaction() != Z64:  # a database that was always empty has issued no oid to skip
                 identities.add(storage.new_oid())
             transactions = [(t.tid, t.status, sorted((r.oid, r.data) for r in t)) for t in storage.iterator()]

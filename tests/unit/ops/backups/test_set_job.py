@@ -66,7 +66,7 @@ def back_up_without_cut(hosting, location):
     tenant.pack()  # the database can no longer replace a lost segment
     for cut in location.glob("CUT-*"):
         cut.unlink()
-    return location / "databases" / tenant.storage.cluster.cluster_id
+    return location / "databases" / tenant.storage.cluster.database_id
 
 
 def test_an_unreadable_first_segment_fails_only_its_database(tmp_path):

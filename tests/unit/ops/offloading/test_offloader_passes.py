@@ -52,7 +52,7 @@ class Rig:
             yield Mock(transactions=[Mock(tid=p64(tid), records=[Mock(oid=Z64, blob=pb.Blob(size=size))])])
 
     def start(self, **settings):
-        open_database = lambda name: nullcontext(Mock(cluster_id=name))  # noqa: E731
+        open_database = lambda name: nullcontext(Mock(database_id=name))  # noqa: E731
         return Offloader(None, open_database, self.store, SETTINGS._replace(**settings))
 
     def list_marks(self):
