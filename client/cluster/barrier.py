@@ -95,7 +95,9 @@ class ReadBarrier:
         if endpoint is None or self._catch_up.is_needed:
             return None
         known, needs_primary = self._cluster.invalidations.latest, self._context.has_other_site
-        return pb.OtherDatabase(session=endpoint.metadata[SESSION_KEY], known=known, needs_primary=needs_primary)
+        return pb.OtherDatabase(
+            session=endpoint.metadata[SESSION_KEY], known_tid=known, needs_primary=needs_primary
+        )
 
     def fetch_delayed_invalidations(self) -> bool:
         """Queue the invalidations that a node is holding back, if any. See `catch_up.py`.

@@ -66,12 +66,14 @@ class CommitProtocol:
         """
         invalidations, rollback_count = self._cluster.invalidations, request.rollback_count
         current_count = invalidations.accepted_rollback_count
-        defers = (
+        defers_invalidations = (
             self._cluster.local_node is None
             and self._context.clock() > self._catch_up.defer_after
             and invalidations.defer(request.transaction_id)
         )
-        flow = commits.commit_flow(self._context, invalidations.latest, request, defers=defers)
+        flow = commits.commit_flow(
+            self._context, invalidations.latest, request, defers_invalidations=defers_invalidations
+        )
         try:
             event, address = self._cluster.run("finish" if request.voted_at else "commit", flow, rollback_count)
         except CommitOutcomeUnknown as unknown:
@@ -121,7 +123,7 @@ class CommitProtocol:
             own.counters = committed.counters
             if committed.lock_wait_seconds:
                 self._cluster.timer.get_totals().add("locks", committed.lock_wait_seconds)
-        self.contended_count += committed.wanted
+        self.contended_count += committed.had_waiters
         return committed.tid
 
     def resolve_outcome(self, unknown: CommitOutcomeUnknown) -> bytes:

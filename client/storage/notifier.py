@@ -31,7 +31,7 @@ class Notifier:
             cache.handle_missed_invalidations()
             self.invalidate_all()
 
-        def set_back(tid: bytes) -> None:
+        def roll_back(tid: bytes) -> None:
             cache.roll_back(tid)
             oids.discard_range()
             self.invalidate_all()
@@ -46,7 +46,7 @@ class Notifier:
 
         with invalidations.lock:
             invalidations.on_change, invalidations.on_missed, invalidations.sink = changed, missed, notify_database
-            invalidations.on_rollback = set_back
+            invalidations.on_rollback = roll_back
 
     def invalidate_all(self) -> None:
         """Make the database's connections drop all loaded objects when their next transaction begins."""

@@ -120,7 +120,7 @@ def _open_with_saved_cache(
 def _has_transaction(cluster: Cluster, tid: bytes) -> bool:
     """Return whether the cluster has transaction `tid`, or has been packed past it."""
     call = Call("transaction_log", pb.TransactionLog(before=next_tid(tid), count=1, at_least=tid))
-    heads = cluster.read(call, tid).heads
+    heads = cluster.read(call, tid).headers
     return tid <= max(heads.packed, Z64) or [each.tid for each in heads.transactions] == [tid]
 
 

@@ -58,7 +58,7 @@ class ClientTracker(Protocol):
 
     def time(self) -> float: ...
     def count(self) -> int: ...
-    def could_serve(self) -> bool:
+    def can_own_directory(self) -> bool:
         """Return whether any client process could own the directory itself."""
 
     async def wait_for_change(self, seconds: float, /) -> None:
@@ -89,13 +89,13 @@ async def acquire_or_connect(candidate: OwnershipCandidate) -> bool | None:
 async def wait_until_daemon_unneeded(clients: ClientTracker) -> None:
     """Return when the daemon is no longer needed and should release the directory."""
     await _wait_until_stable(clients, lambda: 0.0 if clients.count() else FIRST_CLIENT_TIMEOUT_SECONDS)
-    await _wait_until_stable(clients, lambda: _daemon_idle_timeout(clients.count(), clients.could_serve()))
+    await _wait_until_stable(clients, lambda: _daemon_idle_timeout(clients.count(), clients.can_own_directory()))
 
 
-def _daemon_idle_timeout(count: int, could_serve: bool) -> float:
+def _daemon_idle_timeout(count: int, can_own_directory: bool) -> float:
     if not count:
         return NO_CLIENT_TIMEOUT_SECONDS
-    return SINGLE_CLIENT_TIMEOUT_SECONDS if count == 1 and could_serve else math.inf
+    return SINGLE_CLIENT_TIMEOUT_SECONDS if count == 1 and can_own_directory else math.inf
 
 
 async def wait_until_shared(clients: ClientTracker, start_successor: Callable[[], Awaitable[bool]]) -> None:

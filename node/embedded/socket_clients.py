@@ -42,14 +42,14 @@ class SocketClients:
             }
         )
 
-    def could_serve(self) -> bool:
+    def can_own_directory(self) -> bool:
         """Return whether any client process could own the directory itself."""
         return any(each in self._potential_owners for each in self._sessions)
 
-    def record_handshake(self, session: ClientSession, *, could_serve: bool, token: int = 0) -> None:
-        """Record a session's handshake. See `Hello.could_serve` and `Hello.process_token`."""
+    def record_handshake(self, session: ClientSession, *, can_own_directory: bool, token: int = 0) -> None:
+        """Record a session's handshake. See `Hello.can_own_directory` and `Hello.process_token`."""
         self._tokens[session] = token
-        if could_serve:
+        if can_own_directory:
             self._potential_owners.add(session)
         self.notify_change()
 

@@ -226,8 +226,8 @@ class MarkedPage(NamedTuple):
 class Conflict:
     """An object whose committed serial differs from the serial that a transaction expected.
 
-    `is_read_conflict` is true if the transaction only read the object (a `Check`). An empty `oid` stands for the
-    whole database: see `Commits.find_database_conflict`.
+    `is_read_conflict` is true if the transaction only read the object (a `ReadCheck`). An empty `oid` stands for
+    the whole database: see `Commits.find_database_conflict`.
     """
 
     oid: bytes

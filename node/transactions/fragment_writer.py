@@ -156,7 +156,7 @@ class FragmentWriter:
         """
         parts = self.queue[0].txn.parts
         while parts is not None and self._sent < parts.interleavable_count and self._has_room:
-            command = parts.command(self._sent, self.tid, loose=True)
+            command = parts.command(self._sent, self.tid, allows_interleaving=True)
             self.unapplied[self._propose_many([command])] = len(command)
             self._window_use.add(len(command))
             self._sent += 1

@@ -49,8 +49,8 @@ class _Session:
 class _Writer:
     """Repeatedly changes one object of 200 bytes on a direct stream, with a Vote and a Finish as ZODB does."""
 
-    def __init__(self, session: _Session, stream: ClientCall, oid: bytes, *, defers: bool) -> None:
-        self._session, self._stream, self._defers = session, stream, defers
+    def __init__(self, session: _Session, stream: ClientCall, oid: bytes, *, defers_invalidations: bool) -> None:
+        self._session, self._stream, self._defers = session, stream, defers_invalidations
         self._transaction = pb.Transaction(records=[pb.NewRecord(oid=oid, data=os.urandom(200))])
 
     async def run(self, until: float) -> int:
@@ -60,7 +60,9 @@ class _Writer:
             vote = pb.Vote(transaction_id=transaction_id, transaction=self._transaction.SerializeToString())
             await stream.write(pb.Request(id=1, vote=vote))
             await stream.read()
-            finish = pb.Finish(transaction_id=transaction_id, known=session.known, defers=self._defers)
+            finish = pb.Finish(
+                transaction_id=transaction_id, known_tid=session.known, defers_invalidations=self._defers
+            )
             await stream.write(pb.Request(id=1, finish=finish))
             event = await stream.read()
             if not event.HasField("committed"):
@@ -91,7 +93,7 @@ async def connect_load(leader: str, load: Load) -> AsyncIterator[Callable[[float
             stream = ClientCall(connection, endpoint, CALLS_METHOD, pb.Event.FromString)
             await stream.read()
             oid = (int.from_bytes(first) + number).to_bytes(8)
-            writers.append(_Writer(session, stream, oid, defers=load.writers == load.sessions))
+            writers.append(_Writer(session, stream, oid, defers_invalidations=load.writers == load.sessions))
         for session in sessions:
             stack.callback(asyncio.create_task(session.stream.consume(len)).cancel)
 

@@ -41,7 +41,7 @@ class DeliveryMonitor:
         put = session._put
 
         def observe(item: Any, size: int) -> None:
-            if isinstance(item, pb.Event) and item.invalidations.gathers:
+            if isinstance(item, pb.Event) and item.invalidations.is_batching:
                 self._notified.add(session)
             elif isinstance(item, pb.Event) and item.HasField("read_point"):
                 self._notified.discard(session)

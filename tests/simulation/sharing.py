@@ -360,7 +360,7 @@ class Sharing:
         def replicas(addresses: Any, around: Any, *rest: Any, **options: Any) -> LocalReplicas:
             embedded = EmbeddedDirectory(path, lambda error: made.fail(error), {})
             found.append(embedded)
-            me = pb.Hello(name=path.name, host="here", process=self._number, could_serve=not leaves)
+            me = pb.Hello(name=path.name, host="here", process=self._number, can_own_directory=not leaves)
             made = LocalReplicas(
                 embedded.find,
                 embedded.exclusive_error,

@@ -92,7 +92,9 @@ class Subscriber:
         number, read = 0, self.tid
         if self.packs:  # resume as `TransactionReader` does
             number, read = self.packs[-1].number, max(read, self.packs[-1].after)
-        request = pb.ReadTransactions(start=next_tid(read), at_least=self.tid, max_bytes=size, packs_after=number)
+        request = pb.ReadTransactions(
+            start=next_tid(read), at_least=self.tid, max_bytes=size, pack_events_after=number
+        )
         # The final reads go to the leader, because a removed node does not have all transactions.
         reading = reads.read_flow(
             self._client.context,
@@ -102,7 +104,7 @@ class Subscriber:
             leader_first=self.stopping,
         )
         page = (await self._client.run_flow(reading, reading=True))[0].transactions
-        packs = list(page.packs)
+        packs = list(page.pack_events)
         for each in to_committed(page.transactions):
             while packs and packs[0].after < each.tid:
                 self._record_pack(packs.pop(0))

@@ -85,7 +85,7 @@ empty_blobs = st.builds(pb.Blob, upload_id=st.just(b"u" * 16))
 good_records = st.builds(
     pb.NewRecord, oid=oids, data=st.binary(max_size=40), blob=st.one_of(st.none(), st.none(), empty_blobs)
 )
-checks = st.builds(pb.Check, oid=octets, serial=octets)
+checks = st.builds(pb.ReadCheck, oid=octets, serial=octets)
 transactions = st.one_of(
     st.builds(pb.Transaction, records=st.lists(good_records, min_size=1, max_size=2)),
     st.builds(

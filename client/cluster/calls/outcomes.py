@@ -16,7 +16,7 @@ def require_remembered(cluster: Cluster, unknown: CommitOutcomeUnknown) -> None:
     snapshot = pb.Transaction.FromString(get_message(body)).snapshot
     try:
         reply = cluster.read(Call("size", pb.Size()), cluster.read_point(), leader_first=True).size
-        if reply.expired_ids <= snapshot:
+        if reply.ids_expired_until <= snapshot:
             return
         problem = "the cluster no longer remembers commits of that time. Check whether the data has its changes"
     except ClusterError as error:

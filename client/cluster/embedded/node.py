@@ -238,7 +238,7 @@ class EmbeddedDirectory:
         if share is not None:
             await share.close()
 
-    def could_serve(self) -> bool:
+    def can_own_directory(self) -> bool:
         """Return whether this process could take ownership of the directory if it had no owner."""
         return not self._exclusive and bool(self._module.can_own_directory(self._directory))
 

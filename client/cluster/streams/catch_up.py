@@ -3,7 +3,8 @@
 A node holds invalidations back for up to 50 ms in two cases, and the client knows of both beforehand:
 
 - The node has notified the client that it is idle. The next ReadPoint on that node's session stream ends this.
-- The client is committing, and has asked for the invalidations to come with the response (`Finish.defers`).
+- The client is committing, and has asked for the invalidations to come with the response
+(`Finish.defers_invalidations`).
 
 Catching up takes one round trip to one node, and needs no leader. It only affects how recent a snapshot is: each
 session stream delivers every invalidation in order anyway.
@@ -56,7 +57,7 @@ class CatchUp:
     def start(self, result: Result[bool], *, is_deferred: bool = False) -> None:
         """Catch up. `result` gets True once the node's invalidations are queued, or False if the node fails.
 
-        `is_deferred` says whether a commit with `Finish.defers` is in flight.
+        `is_deferred` says whether a commit with `Finish.defers_invalidations` is in flight.
         """
         source = self._choose_source()
         if source is None or not (source.is_batching or is_deferred):  # another thread may have just caught up

@@ -93,7 +93,7 @@ class SiteWatcher:
     def hello(self) -> pb.Hello:
         hello = pb.Hello()
         hello.CopyFrom(self._hello)
-        hello.database_id, hello.timeline_id, hello.after_tid, hello.looks_out = "", "", b"", True
+        hello.database_id, hello.timeline_id, hello.after_tid, hello.is_site_watcher = "", "", b"", True
         hello.database = self.other.database
         return hello
 

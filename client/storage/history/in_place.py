@@ -24,7 +24,7 @@ def includes_restore(cluster: Cluster, tids: Iterable[bytes]) -> bool:
         last = cluster.read_point()
         for tid in (each for each in tids if len(each) == len(last) and each <= last):
             request = pb.TransactionLog(before=next_tid(tid), count=1, at_least=last)
-            found = cluster.read(Call("transaction_log", request), last).heads.transactions
+            found = cluster.read(Call("transaction_log", request), last).headers.transactions
             if any(each.tid == tid and RESTORE_MARK.encode() in each.extension for each in found):
                 return True
     return False

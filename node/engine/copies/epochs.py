@@ -36,7 +36,7 @@ class Epochs:
         """Load the epoch history from a newly opened store."""
         sealed = self._state.store.get("meta", EPOCHS_KEY)
         stored = pb.StoredEpochs.FromString(b"" if sealed is None else unseal("meta", EPOCHS_KEY, sealed))
-        self._known = Position.from_message(stored.known)
+        self._known = Position.from_message(stored.position)
         self._leader_id, self._pack_steps = stored.leader_id, stored.pack_steps
 
     @property
@@ -146,5 +146,5 @@ class Epochs:
 
     def _store(self, changes: list[Change]) -> None:
         known = self._known.to_message()
-        stored = pb.StoredEpochs(known=known, leader_id=self._leader_id, pack_steps=self._pack_steps)
+        stored = pb.StoredEpochs(position=known, leader_id=self._leader_id, pack_steps=self._pack_steps)
         changes.append(("meta", EPOCHS_KEY, seal(stored.SerializeToString(deterministic=True))))

@@ -69,7 +69,7 @@ class Scanner:
                     return page, oid
                 record = pb.Record(data=revision.data, serial=revision.serial)
                 record.next_serial = revision.next_serial or b""
-                page.append(pb.FoundRecord(oid=oid, record=record, large=large))
+                page.append(pb.FoundRecord(oid=oid, record=record, omitted_size=large))
         return page, scan.paused_at[:8] if page else scan.paused_at
 
     def scan_unchanged(

@@ -135,7 +135,7 @@ class ReadBarriers:
         session.mark_active()
         session.defers_invalidations = False
         last_tid = barriers._driver.engine.last_tid
-        if last_tid > other.known:
+        if last_tid > other.known_tid:
             barriers._invalidations.flush(session)
         return last_tid
 

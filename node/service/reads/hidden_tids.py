@@ -22,13 +22,13 @@ def log_with_hidden_tids(
     event = yield from transaction_log(engine, request)
     readable = {row.number for row in readable_rows(databases.catalog, caller)}
     hidden = sorted(databases.engines.keys() - readable)
-    for tid in [head.tid for head in event.heads.transactions if not head.joint_parts]:
+    for tid in [head.tid for head in event.headers.transactions if not head.joint_parts]:
         for number in hidden:
             if engine.state.time_budget.is_spent():
                 yield None
             other = databases.engines.get(number)  # it may have been dropped meanwhile
             if other is not None and _has_records(other, tid):
-                event.heads.hidden_tids.append(tid)
+                event.headers.hidden_tids.append(tid)
                 break
     return event
 

@@ -111,7 +111,9 @@ class _Page:
             self._is_before_oversized_record = True  # the earlier transactions still fit
             return
         yield from self._add_blobs_and_ids(scanned)
-        self.free_bytes -= sum(each.ByteSize() + sum(record.large for record in each.records) for each in scanned)
+        self.free_bytes -= sum(
+            each.ByteSize() + sum(record.omitted_size for record in each.records) for each in scanned
+        )
         if self._request.only_local_blobs:
             yield from _keep_local_blobs(self._engine, scanned)
         if self.transactions:
@@ -179,7 +181,7 @@ class _Page:
         if self._request.in_pieces and self._position is not None and self._position.skip:
             response.next, response.position = self._position
         response.transactions.extend(self.transactions)
-        if self._request.HasField("packs_after"):
+        if self._request.HasField("pack_events_after"):
             _add_packs(self._engine, self._request, response)
         return event
 
@@ -228,7 +230,7 @@ def _measure_rest(
             max_data_bytes=SLICE_BYTES,
         )
         for each in page:
-            size += sum(one.ByteSize() + (0 if request.leaves_large else one.large) for one in each.records)
+            size += sum(one.ByteSize() + (0 if request.leaves_large else one.omitted_size) for one in each.records)
         yield
     return size
 
@@ -278,17 +280,17 @@ def _add_packs(engine: Engine, request: pb.ReadTransactions, response: pb.Transa
 
     Events after the page's last transaction belong to the next page, if there is a next page.
     """
-    response.packs_forgotten = engine.subscriptions.last_discarded_event
+    response.last_discarded_pack_event = engine.subscriptions.last_discarded_event
     found = response.transactions
     end = response.next or (found[-1].tid if response.more and found else request.stop) or MAX_ID
     size = 0
-    for event in engine.subscriptions.pack_events(previous_tid(request.start), request.packs_after):
+    for event in engine.subscriptions.pack_events(previous_tid(request.start), request.pack_events_after):
         if event.after >= end:
             break
         size += event.ByteSize()
-        if size > PAGE_BYTES and response.packs:
-            while found and found[-1].tid > response.packs[-1].after:
+        if size > PAGE_BYTES and response.pack_events:
+            while found and found[-1].tid > response.pack_events[-1].after:
                 del found[-1]
             response.more, response.next, response.position = True, b"", 0
             break
-        response.packs.append(event)
+        response.pack_events.append(event)

@@ -44,7 +44,7 @@ def serves_for_ever() -> AbstractContextManager[object]:
 
 
 def leaves_while_there_is_a_client() -> AbstractContextManager[object]:
-    return mock.patch.object(ownership, "_daemon_idle_timeout", lambda count, could_serve: 0.2)
+    return mock.patch.object(ownership, "_daemon_idle_timeout", lambda count, can_own_directory: 0.2)
 
 
 def looks_for_the_socket_alone() -> AbstractContextManager[object]:

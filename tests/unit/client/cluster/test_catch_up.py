@@ -37,7 +37,7 @@ def start_batching(mock_cluster: FakeCluster, wait_for):
 
     def notify() -> None:
         for node in mock_cluster.nodes.values():
-            node.publish(pb.Event(invalidations=pb.Invalidations(gathers=True)))
+            node.publish(pb.Event(invalidations=pb.Invalidations(is_batching=True)))
             node.held = []
 
     def start(storage: ClientStorage) -> None:
@@ -140,7 +140,9 @@ def test_a_transaction_that_begins_during_a_commit_catches_up_and_pauses_deferra
         resume.set()
         assert committing.result(30) > other
     commit_own(storage)
-    assert [each.finish.defers for each in mock_cluster.nodes[1].seen if each.HasField("finish")] == [
+    assert [
+        each.finish.defers_invalidations for each in mock_cluster.nodes[1].seen if each.HasField("finish")
+    ] == [
         True,
         True,
         False,

@@ -54,7 +54,9 @@ def test_after_a_rollback_a_joint_commit_is_only_looked_up(unknown):
 @pytest.mark.parametrize("expired", [OLDER, SNAPSHOT, NEWER, None])
 def test_a_refusal_is_proof_only_while_the_cluster_remembers_the_id(unknown, is_joint, expired):
     cluster = unknown._participants[0].cluster
-    cluster.read.side_effect = [pb.Event(size={"expired_ids": expired}) if expired else ClientDisconnected("gone")]
+    cluster.read.side_effect = [
+        pb.Event(size={"ids_expired_until": expired}) if expired else ClientDisconnected("gone")
+    ]
     if not is_joint:
         unknown = CommitOutcomeUnknown("", b"i" * 16, BODY)
     with nullcontext() if expired in (OLDER, SNAPSHOT) else pytest.raises(CommitOutcomeUnknown) as raised:

@@ -14,7 +14,7 @@ CLIENT = ClientState("a:1", SEEN, "ours", "mine", True, SEEN, Z64, (), (), False
 OPENING = {"database_id": "", "is_started": False, "has_pending_addresses": True}
 UNCONFIRMED_OTHER = {"other_tids": (SEEN,), "unconfirmed_ids": (3,)}
 MAJORITY = {"node_id": 1, "members": [{"node_id": node} for node in (1, 2, 3)]}
-RESTORED = {"set_back": True, "leader": MAJORITY}
+RESTORED = {"is_rolled_back": True, "leader": MAJORITY}
 RENAMED = {"node_id": 1, "timeline_id": "next", "past_timeline_ids": ["mine"]}
 WITH_LEADER = {"other_tids": (SEEN,), "is_leader_connected": True, "leader_id": 1}
 AHEAD = {"timeline_id": "next", "past_timeline_ids": ["mine"], "other_tids": (SEEN,)}
@@ -89,15 +89,15 @@ def test_a_node_must_be_the_expected_member_of_the_cluster(client, welcome, expe
         (WITH_LEADER, {"leader": RENAMED | {"past_timeline_ids": []}}, WrongCluster),
         (AHEAD, {}, Reconnect),
         (AHEAD, {"leader": {"timeline_id": "other"}}, WrongCluster),
-        (AHEAD, {"set_back": True}, WrongCluster),
+        (AHEAD, {"is_rolled_back": True}, WrongCluster),
         (AHEAD | {"other_tids": ()}, {}, WrongCluster),
         # Rollbacks
-        ({}, {"set_back": True}, Timeline.ROLLED_BACK),
-        ({}, {"set_back": True, "leader": {}}, Timeline.ROLLED_BACK),
-        ({"timeline_id": ""}, {"set_back": True}, Timeline.ROLLED_BACK),
-        ({}, {"set_back": True, "last_tid": Z64}, WrongCluster),
-        ({"other_tids": (OLDER,)}, {"set_back": True}, Timeline.ROLLED_BACK),
-        ({"other_tids": (OLDER, SEEN)}, {"set_back": True}, WrongCluster),
+        ({}, {"is_rolled_back": True}, Timeline.ROLLED_BACK),
+        ({}, {"is_rolled_back": True, "leader": {}}, Timeline.ROLLED_BACK),
+        ({"timeline_id": ""}, {"is_rolled_back": True}, Timeline.ROLLED_BACK),
+        ({}, {"is_rolled_back": True, "last_tid": Z64}, WrongCluster),
+        ({"other_tids": (OLDER,)}, {"is_rolled_back": True}, Timeline.ROLLED_BACK),
+        ({"other_tids": (OLDER, SEEN)}, {"is_rolled_back": True}, WrongCluster),
         ({"other_tids": (SEEN,)}, RESTORED, WrongCluster),
         (UNCONFIRMED_OTHER, RESTORED, Timeline.ROLLED_BACK),
         (UNCONFIRMED_OTHER | {"is_leader_connected": True}, RESTORED, Timeline.ROLLED_BACK),

@@ -42,9 +42,13 @@ def judge_welcome(fields, after_tid=20, others=()):
         pytest.param({}, 20, ACCEPT, Timeline.SAME, id="a failover"),
         pytest.param({"last_tid": p64(10)}, 20, ACCEPT, Timeline.SAME, id="a lagging node"),
         pytest.param({"leader": RENAMED}, 20, ACCEPT, Timeline.RENAMED, id="a recovery without loss"),
-        pytest.param({"leader": RENAMED, "set_back": True}, 20, ROLL_BACK, Timeline.ROLLED_BACK, id="with loss"),
-        pytest.param({"set_back": True}, 20, ROLL_BACK, Timeline.ROLLED_BACK, id="a revert"),
-        pytest.param(PACKED | {"set_back": True}, 15, ROLL_BACK, Timeline.ROLLED_BACK, id="a revert and a pack"),
+        pytest.param(
+            {"leader": RENAMED, "is_rolled_back": True}, 20, ROLL_BACK, Timeline.ROLLED_BACK, id="with loss"
+        ),
+        pytest.param({"is_rolled_back": True}, 20, ROLL_BACK, Timeline.ROLLED_BACK, id="a revert"),
+        pytest.param(
+            PACKED | {"is_rolled_back": True}, 15, ROLL_BACK, Timeline.ROLLED_BACK, id="a revert and a pack"
+        ),
         pytest.param(PACKED | {"common_tid": p64(20)}, 20, ACCEPT, Timeline.SAME, id="a pack with proof"),
         pytest.param(PACKED, 20, ROLL_BACK, Timeline.SAME, id="a pack without proof"),
         pytest.param(PACKED | {"leader": RENAMED}, 20, ROLL_BACK, Timeline.RENAMED, id="a recovery and a pack"),
@@ -60,7 +64,9 @@ def test_the_verdict_on_a_welcome(fields, after_tid, verdict, timeline):
     [
         pytest.param({"database_id": "theirs"}, (), id="another cluster"),
         pytest.param({"leader": {"timeline_id": "theirs"}}, (), id="another timeline"),
-        pytest.param({"set_back": True}, [Replica("b:1", applied_tid=p64(20))], id="only this node was reverted"),
+        pytest.param(
+            {"is_rolled_back": True}, [Replica("b:1", applied_tid=p64(20))], id="only this node was reverted"
+        ),
     ],
 )
 def test_a_node_with_another_database_is_refused(fields, others):

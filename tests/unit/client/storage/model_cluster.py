@@ -253,7 +253,7 @@ class ModelCluster:
 
     def _on_transaction_log(self, request):
         latest = max(tid for tid in self.states if tid < request.before)
-        return {"heads": {"transactions": [{"tid": latest}], "packed": self.packed}}
+        return {"headers": {"transactions": [{"tid": latest}], "packed": self.packed}}
 
     def _on_load_before(self, request):
         revision = self.states[max(tid for tid in self.states if tid < request.before)].get(request.oid)

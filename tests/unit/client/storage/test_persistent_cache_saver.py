@@ -39,7 +39,7 @@ def test_a_file_is_used_only_if_its_transaction_is_in_the_same_cluster(
     monkeypatch.setattr(persistent_cache, "_open_cache_file", lambda path: file)
     monkeypatch.setattr(persistent_cache, "CacheSaver", Mock())
     first, second = Mock(database_id=database_id), Mock(invalidations=Mock(last=NEWER))
-    first.open.side_effect, first.read.return_value = error, pb.Event(heads=heads)
+    first.open.side_effect, first.read.return_value = error, pb.Event(headers=heads)
     with pytest.raises(ClientDisconnected) if outcome == "raised" else nullcontext():
         cluster, cache, _ = persistent_cache.open_cached(iter([first, second]).__next__, 1000, "unused", 1)
         assert cluster is (first if outcome == "resumed" else second)

@@ -33,7 +33,12 @@ def generate_commands(rng: random.Random, engine: MemoryEngine):
         if rng.random() < 0.1:
             oids[-1] = oids[12] = oids[0]
         for number in range(count):
-            fields = {"transaction_id": p64(tid) * 2, "tid": p64(tid), "number": number, "loose": True}
+            fields = {
+                "transaction_id": p64(tid) * 2,
+                "tid": p64(tid),
+                "number": number,
+                "allows_interleaving": True,
+            }
             yield pb.Command(fragment={**fields, "transaction": make_body(oids[12 * number :][:12])})
             if rng.random() < 0.2:
                 yield make_commit(tid - 5 + number, rng.sample(range(300), 10))

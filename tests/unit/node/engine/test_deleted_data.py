@@ -171,7 +171,7 @@ def read_objects(writer):
 
 def read_transactions(writer):
     return transaction_pages.read_transactions(
-        writer.engine, pb.ReadTransactions(with_ids=True, packs_after=0, max_bytes=20_000)
+        writer.engine, pb.ReadTransactions(with_ids=True, pack_events_after=0, max_bytes=20_000)
     )
 
 

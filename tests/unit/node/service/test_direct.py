@@ -52,8 +52,8 @@ async def next_invalidations(client: Client) -> list[bytes]:
 
 def finish_request(call: str, known: bytes) -> pb.Request:
     if call == "finish":
-        return pb.Request(id=2, finish=pb.Finish(transaction_id=b"line" * 4, known=known))
-    return pb.Request(id=2, commit=pb.Commit(transaction_id=b"line" * 4, transaction=BODY, known=known))
+        return pb.Request(id=2, finish=pb.Finish(transaction_id=b"line" * 4, known_tid=known))
+    return pb.Request(id=2, commit=pb.Commit(transaction_id=b"line" * 4, transaction=BODY, known_tid=known))
 
 
 @pytest.mark.parametrize("call", ["finish", "commit"])
@@ -91,7 +91,7 @@ def test_a_clients_own_invalidation_is_sent_with_the_next_change(
 
 
 def test_no_invalidation_is_sent_between_the_commits_of_a_clients_threads(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The second request leaves before the first response arrives, so its `known` is outdated."""
+    """The second request leaves before the first response arrives, so its `known_tid` is outdated."""
     monkeypatch.setattr(invalidations, "BATCH_SECONDS", 3600.0)
 
     @run
@@ -106,7 +106,7 @@ def test_no_invalidation_is_sent_between_the_commits_of_a_clients_threads(monkey
                 for number in (1, 2):
                     body = pb.Transaction(records=[pb.NewRecord(oid=oid(number), base_serial=ROOT)])
                     commit = pb.Commit(
-                        transaction_id=b"own%d" % number * 4, transaction=body.SerializeToString(), known=first
+                        transaction_id=b"own%d" % number * 4, transaction=body.SerializeToString(), known_tid=first
                     )
                     committed = (await ask(stream, commit=commit)).committed
                     assert not committed.invalidations
@@ -158,7 +158,7 @@ def test_a_barrier_on_a_direct_stream_flushes_delayed_invalidations(monkeypatch:
                         stream.call, finish_request("commit", first).SerializeToString(), TIMEOUT_SECONDS
                     )
                 ).committed.tid
-                barrier = pb.Request(id=3, read_barrier=pb.ReadBarrier(known=first))
+                barrier = pb.Request(id=3, read_barrier=pb.ReadBarrier(known_tid=first))
                 assert (
                     await asyncio.to_thread(stream.call, barrier.SerializeToString(), TIMEOUT_SECONDS)
                 ).read_point.last_tid == own

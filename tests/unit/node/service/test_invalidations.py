@@ -45,7 +45,7 @@ def tids(message: pb.Invalidations) -> list[int]:
 def received(session: ClientSession) -> list[object]:
     """Return the tids of each queued event."""
     events = session.take_batch().events
-    return [NOTICE if event.invalidations.gathers else tids(event.invalidations) for event in events]
+    return [NOTICE if event.invalidations.is_batching else tids(event.invalidations) for event in events]
 
 
 def one_by_one(first: int, last: int) -> list[object]:
@@ -141,7 +141,7 @@ async def test_a_client_catches_up_with_a_node_that_has_no_leader() -> None:
         env.driver.barrier_error = TimeoutError()
         assert (await idle.ask(read_barrier=pb.ReadBarrier(local=True))).read_point.last_tid == committed[-1]
         *_, notice, batch, _ = idle.seen
-        assert notice.invalidations.gathers
+        assert notice.invalidations.is_batching
         assert [each.tid for each in batch.invalidations.transactions] == committed[LAST_IMMEDIATE:]
         tid = (await writer.commit(31, 31)).committed.tid
         assert (await idle.event()).invalidations.transactions[0].tid == tid

@@ -92,9 +92,9 @@ async def test_pages_omit_large_data_for_clients_that_read_it_in_pieces() -> Non
         request = pb.ReadTransactions(in_pieces=True, leaves_large=leaves)
         response, _turns = await read(engine, read_transactions=request)
         records = [record for each in response.transactions.transactions for record in each.records]
-        assert (large, size) in [(record.large, len(record.data)) for record in records]
+        assert (large, size) in [(record.omitted_size, len(record.data)) for record in records]
         found, _turns = await read(engine, current_records=pb.CurrentRecords(before=p64(20), leaves_large=leaves))
-        assert (large, size) in [(each.large, len(each.record.data)) for each in found.current.records]
+        assert (large, size) in [(each.omitted_size, len(each.record.data)) for each in found.current.records]
 
 
 @run

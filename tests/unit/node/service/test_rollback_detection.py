@@ -44,7 +44,7 @@ async def test_a_client_is_notified_that_its_latest_transaction_was_rolled_back(
             (bytes(8), False),
         ):
             welcome = (await env.connect().hello(after_tid=seen)).welcome
-            assert (welcome.set_back, welcome.last_tid) == (is_rolled_back, last), seen.hex()
+            assert (welcome.is_rolled_back, welcome.last_tid) == (is_rolled_back, last), seen.hex()
 
 
 @run
@@ -52,7 +52,7 @@ async def test_invalidations_resume_after_the_latest_surviving_transaction() -> 
     async with world() as env:
         await committed(env, 1)
         client = env.connect()
-        assert (await client.hello(after_tid=LATER)).welcome.set_back
+        assert (await client.hello(after_tid=LATER)).welcome.is_rolled_back
         (tid,) = await committed(env, 2)
         event = await client.event()
         assert [(each.tid, list(each.oids)) for each in event.invalidations.transactions] == [(tid, [oid(2)])]
@@ -67,11 +67,11 @@ def test_without_a_leader_a_missing_transaction_may_still_arrive(is_skipped: boo
             env.driver.barrier_error = LeadershipLost("nobody leads")
             missing = (int.from_bytes(last) + 1).to_bytes(8)
             client = env.connect()
-            assert not (await client.hello(after_tid=missing)).welcome.set_back
+            assert not (await client.hello(after_tid=missing)).welcome.is_rolled_back
             if is_skipped:
                 await committed(env, 2)
                 assert await client.code() == grpc.StatusCode.UNAVAILABLE
-                assert (await env.connect().hello(after_tid=missing)).welcome.set_back
+                assert (await env.connect().hello(after_tid=missing)).welcome.is_rolled_back
             else:
                 other = env.connect()
                 await other.hello()
@@ -91,7 +91,7 @@ async def test_an_unverified_session_cannot_write() -> None:
         (last,) = await committed(env, 1)
         env.driver.barrier_error = LeadershipLost("nobody leads")
         client = env.connect()
-        assert not (await client.hello(after_tid=LATER)).welcome.set_back
+        assert not (await client.hello(after_tid=LATER)).welcome.is_rolled_back
         assert (await client.commit(2, 2)).failure.reason == pb.NOT_LEADER
         assert env.driver.engine.last_tid == last
 

@@ -48,7 +48,7 @@ def read_everything(engine, seed):
     return (
         read_transactions(engine, max_bytes=max_bytes, **flags),
         read_current_records(engine, max_bytes=max_bytes, before=before),
-        finish(handlers.transaction_log(engine, pb.TransactionLog(count=rng.randint(1, 30)))).heads.transactions,
+        finish(handlers.transaction_log(engine, pb.TransactionLog(count=rng.randint(1, 30)))).headers.transactions,
         finish(handlers.history(engine, pb.History(oid=oids[0], size=rng.randint(1, 5)))),
         finish(handlers.load_many(engine, pb.LoadMany(oids=oids, before=before))),
     )

@@ -143,7 +143,7 @@ def test_a_vote_waits_for_anothers_oids_and_then_conflicts(node: CoordinatorNode
     assert second == []
     node.apply()
     assert second[0].vote.conflicts[0].oid == oid(2)
-    assert first[0].committed.wanted
+    assert first[0].committed.had_waiters
 
 
 def test_a_waiting_vote_gets_what_an_abort_releases(node: CoordinatorNode) -> None:

@@ -73,7 +73,7 @@ def test_a_segment_has_the_records_and_the_packs_in_their_order(world):
         {"after": tid(2), "tid": tid(1), "number": 2, "collect": True, "oids": [tid(7), tid(8)], "last": True},
         {"after": tid(2), "tid": tid(2), "number": 3, "last": True, "pack_steps": 3},
     ]
-    (manifest,) = back_up(world, 3, pb.Transactions(transactions=[first, undo], packs=packs))
+    (manifest,) = back_up(world, 3, pb.Transactions(transactions=[first, undo], pack_events=packs))
     (part,) = manifest.parts
     assert list(archive.segment(part).read_all()) == [
         TransactionHeader(tid(1), " ", b"user", b"text", b"more"),
@@ -89,11 +89,11 @@ def test_a_segment_has_the_records_and_the_packs_in_their_order(world):
     assert world.done == Progress(tid(3), 2, 3, 1, part.size + 4)
     assert world.done.add_counts(world.done) == Progress(tid(3), 4, 6, 2, 2 * part.size + 8)
     assert (manifest.packs, manifest.recorded, manifest.refuses_copies) == (3, POSITION.at(tid(3), 3), True)
-    for timeline_id, packs_after in ("own", 3), ("another site", 0):
+    for timeline_id, pack_events_after in ("own", 3), ("another site", 0):
         update_manifest(archive, timeline_id=timeline_id)
         begin = int.from_bytes(archive.manifest.last) + 1
         assert back_up(world, begin, make_page(begin))[0].recorded.pack_steps == 3
-        world.read.assert_called_with(tid(begin), tid(begin), packs_after=packs_after)
+        world.read.assert_called_with(tid(begin), tid(begin), pack_events_after=pack_events_after)
 
 
 @pytest.mark.parametrize(
@@ -126,11 +126,11 @@ def test_a_page_is_split_by_the_size_of_its_blobs_and_keeps_each_pack_once(monke
     monkeypatch.setattr(writer, "PIECE_BLOB_BYTES", 2)
     transactions = [make_transaction(number, b"x") for number in range(1, 6)]
     packs = [{"after": tid(number), "number": number} for number in (1, 2, 5)]
-    page = pb.Transactions(transactions=transactions, packs=packs, packed=tid(1), position=1)
+    page = pb.Transactions(transactions=transactions, pack_events=packs, packed=tid(1), position=1)
     assert list(writer.split_page(page)) == [
-        pb.Transactions(transactions=transactions[:2], packs=packs[:1], packed=tid(1)),
-        pb.Transactions(transactions=transactions[2:4], packs=packs[1:2], packed=tid(1)),
-        pb.Transactions(transactions=transactions[4:], packs=packs[2:], packed=tid(1), position=1),
+        pb.Transactions(transactions=transactions[:2], pack_events=packs[:1], packed=tid(1)),
+        pb.Transactions(transactions=transactions[2:4], pack_events=packs[1:2], packed=tid(1)),
+        pb.Transactions(transactions=transactions[4:], pack_events=packs[2:], packed=tid(1), position=1),
     ]
 
 
@@ -224,7 +224,7 @@ def test_a_segment_is_rebuilt_only_if_no_pack_has_removed_more(
     world.read.side_effect = [iter([make_page(packed=tid(before))]), iter([make_page(3, 4, packed=tid(during))])]
     found = writer.rebuild_segment(archive, world.cluster, lost)
     assert [(each.after, each.last, each.records) for each in found] == [(tid(2), tid(4), 2)] * is_rebuilt
-    assert not found or world.read.call_args.kwargs == {"packs_after": 0}
+    assert not found or world.read.call_args.kwargs == {"pack_events_after": 0}
 
 
 @pytest.mark.parametrize(

@@ -17,10 +17,10 @@ from tests.support.engines import MemoryEngine, StoreEngine
 A, B, C = b"A" * 16, b"B" * 16, b"C" * 16
 
 
-def loose(transaction_id: bytes, tid: int, *parts: pb.Transaction) -> list[bytes]:
+def interleavable(transaction_id: bytes, tid: int, *parts: pb.Transaction) -> list[bytes]:
     first, *others = in_fragments(transaction_id, tid, *parts)
     command = pb.Command.FromString(first)
-    command.fragment.loose = True
+    command.fragment.allows_interleaving = True
     return [command.SerializeToString(), *others]
 
 
@@ -31,7 +31,7 @@ def small(transaction_id: bytes, tid: int, *writes: int, base: int = 0) -> bytes
 
 def test_other_transactions_commit_and_are_readable_between_fragments() -> None:
     engine = MemoryEngine()
-    first, second, end = loose(A, 50, change(1, 2), change(3), change(4))
+    first, second, end = interleavable(A, 50, change(1, 2), change(3), change(4))
     feed(engine, first)
     outcomes = feed(engine, small(B, 20, 8), allocate(5), allocate(1), second, small(C, 30, 8, base=20))
     assert [outcomes[0].tid, outcomes[-1].tid] == [p64(20), p64(30)]
@@ -44,7 +44,7 @@ def test_other_transactions_commit_and_are_readable_between_fragments() -> None:
 
 def test_oid_in_a_fragment_is_not_allocated_before_the_commit() -> None:
     engine = MemoryEngine()
-    first, end = loose(A, 50, change(77), change(1))
+    first, end = interleavable(A, 50, change(77), change(1))
     _, given = feed(engine, first, allocate(5))
     assert given.first_oid == p64(78)
     assert feed(engine, end)[0].tid
@@ -54,7 +54,7 @@ def test_oid_in_a_fragment_is_not_allocated_before_the_commit() -> None:
 def test_interleaved_commit_wins_a_conflict(early: bool) -> None:
     """It wins whether or not the conflicting fragment has already been applied."""
     engine = MemoryEngine()
-    first, second, end = loose(A, 50, change(1), change(2), change(3))
+    first, second, end = interleavable(A, 50, change(1), change(2), change(3))
     feed(engine, first, *([second] if early else []), small(B, 20, 2), *([] if early else [second]))
     (outcome,) = feed(engine, end)
     assert outcome.tid is None and [(each.oid, each.serial) for each in outcome.conflicts] == [(p64(2), p64(20))]
@@ -68,7 +68,7 @@ def test_interleaved_conflict_names_the_serial_that_both_transactions_read(oid: 
     """The fast path would take the update of a cached object, and the large transaction would overwrite it."""
     engine = MemoryEngine()
     update = pb.Transaction(records=[{"oid": p64(oid), "base_serial": base}])
-    first, end = loose(A, 50, update, change(3))
+    first, end = interleavable(A, 50, update, change(3))
     outcome = feed(engine, small(C, 10, 1), first, *in_fragments(B, 20, update), end)[-1]
     assert outcome.conflicts == (Conflict(p64(oid), p64(20), base or p64(0)),)
 
@@ -94,7 +94,7 @@ def test_interleaved_conflict_names_the_serial_that_both_transactions_read(oid: 
 )
 def test_entry_that_cannot_interleave_aborts_the_sequence(interrupting_command: bytes) -> None:
     engine = MemoryEngine()
-    first, end = loose(A, 50, change(1), change(2))
+    first, end = interleavable(A, 50, change(1), change(2))
     feed(engine, first, interrupting_command)
     (outcome,) = feed(engine, end)
     assert outcome.tid is None or outcome.is_duplicate
@@ -111,10 +111,10 @@ def test_interleaving_stops_at_the_first_read_check() -> None:
     """Otherwise the final entry would have to repeat all read checks."""
     engine = MemoryEngine()
     parts = change(1), change(2, checks=(5,)), change(3)
-    first, second, end = loose(A, 50, *parts)
+    first, second, end = interleavable(A, 50, *parts)
     feed(engine, first, small(B, 20, 9), second, small(C, 30, 5))
     assert feed(engine, end)[0].rejection
-    first, second, end = loose(A, 90, *parts)
+    first, second, end = interleavable(A, 90, *parts)
     assert feed(engine, first, second, end)[-1].conflicts[0].is_read_conflict
 
 
@@ -134,7 +134,7 @@ def test_any_interleaving_gives_the_same_result() -> None:
         parts = [pb.Transaction() for _ in range(3)]
         for at, oid in enumerate(oids):
             parts[at // 3].MergeFrom(change(oid, base=10 if oid < 9 else 0))
-        run = loose(A, 90, *parts)
+        run = interleavable(A, 90, *parts)
         others = [
             small(b"%016d" % n, 20 + n, oid, base=10 if oid < 9 else 0)
             for n, oid in enumerate(rng.sample(range(1, 30), 3))
