@@ -23,17 +23,19 @@ def check_delays(statuses: Sequence[NodeStatus]) -> Iterator[Finding]:
     adviser = Adviser.from_statuses(statuses)
     for database in list_databases(find_current_reply(statuses)):
         cluster = adviser.locate(database.name if database.number else "")
-        for held in database.held_jobs:
-            delay = Delay(cause=cast(Delay.Cause, held.cause), seconds=held.seconds)
-            if held.job == ALL_JOBS:
-                subject = "any pack or prune that you run" if held.is_advisory else "every pack, prune and sweep"
-            elif held.job == PACK:
-                waits = f", which waits for {held.subscriber!r}," if held.subscriber else ""
+        for delayed in database.delayed_jobs:
+            delay = Delay(cause=cast(Delay.Cause, delayed.cause), seconds=delayed.seconds)
+            if delayed.job == ALL_JOBS:
+                subject = (
+                    "any pack or prune that you run" if delayed.is_advisory else "every pack, prune and sweep"
+                )
+            elif delayed.job == PACK:
+                waits = f", which waits for {delayed.subscriber!r}," if delayed.subscriber else ""
                 subject = f"the pack of the database {database.name}{waits}"
             else:
-                subject = f"the {held.job} of {held.subscriber!r}"
+                subject = f"the {delayed.job} of {delayed.subscriber!r}"
             # A store with a retention period refuses deletions by design.
-            is_advisory = held.is_advisory or delay.cause == Delay.DELETION_REFUSED
-            backup = _BACKUP_NAME.fullmatch(held.subscriber)
-            _, advice = explain_delay(delay, held.subscriber, backup[1] if backup else "LOCATION", cluster)
+            is_advisory = delayed.is_advisory or delay.cause == Delay.DELETION_REFUSED
+            backup = _BACKUP_NAME.fullmatch(delayed.subscriber)
+            _, advice = explain_delay(delay, delayed.subscriber, backup[1] if backup else "LOCATION", cluster)
             yield Finding(describe_delay(subject, delay), advice, advisory=is_advisory)

@@ -272,7 +272,7 @@ def _build_statistics(
     yield Statistic("loads", _format_rate(sum(reply.activity.loads for reply in replies)), "/s")
     found = _latencies(leader).get(COMMIT) if leader is not None else None
     yield Statistic("commit, median", _format_ms(found.median) if found is not None else NO_VALUE, "ms")
-    yield Statistic("commit, 99 %", _format_ms(found.highest) if found is not None else NO_VALUE, "ms")
+    yield Statistic("commit, 99 %", _format_ms(found.p99) if found is not None else NO_VALUE, "ms")
 
 
 def _latencies(reply: pb.StatusReply) -> dict[str, pb.Latency]:
@@ -295,7 +295,7 @@ def _build_row(node_id: int, status: NodeStatus, leader: pb.StatusReply | None) 
             NO_VALUE if lag is None else f"{lag.seconds:.1f}",
             NO_VALUE if lag is None else f"{lag.entries:,}",
             _format_rate(reply.activity.loads),
-            *(_format_ms(took[name].highest) if name in took else NO_VALUE for name in (LOAD, SYNC)),
+            *(_format_ms(took[name].p99) if name in took else NO_VALUE for name in (LOAD, SYNC)),
             str(reply.sessions),
             f"{reply.disk_free_bytes / (1 << 30):,.1f}",
             format_duration(reply.uptime_seconds),
@@ -331,10 +331,10 @@ def _merge_events(statuses: Sequence[NodeStatus], now: float) -> list[Event]:
     return events[: -MAX_EVENTS - 1 : -1]
 
 
-def _events_with_times(activity: pb.Activity) -> list[tuple[float, pb.Happening]]:
+def _events_with_times(activity: pb.Activity) -> list[tuple[float, pb.ActivityEvent]]:
     """Return a node's events with their times, adjusted to stay in order if its clock has jumped backwards."""
     latest, found = activity.now, []
-    for each in reversed(activity.happenings):
+    for each in reversed(activity.events):
         at = latest if each.at > latest + EVENT_MERGE_SECONDS else each.at
         latest = min(latest, at)
         found.append((at, each))

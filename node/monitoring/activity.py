@@ -74,7 +74,7 @@ class ActivityRecorder:
         self._pack_state = pack_state
         self._clock = clock
         self._wall_clock = wall_clock
-        self._events: deque[pb.Happening] = deque(maxlen=MAX_EVENTS)
+        self._events: deque[pb.ActivityEvent] = deque(maxlen=MAX_EVENTS)
         self._commits = _RateHistory(lambda: driver.transactions)
         self._known_seconds: deque[bool] = deque(maxlen=HISTORY_SECONDS)  # one for each count of `_commits`
         self._was_current = False
@@ -123,7 +123,7 @@ class ActivityRecorder:
         """Add events for this node's earlier starts. `times` is oldest first. `number` is the current start's."""
         for before, at in enumerate(reversed(times), 1):
             text = f"node {self._driver.node_id} started"
-            self._events.appendleft(pb.Happening(at=at, kind="start", text=text, number=number - before))
+            self._events.appendleft(pb.ActivityEvent(at=at, kind="start", text=text, number=number - before))
 
     def sync_seconds(self) -> float:
         """Return the median duration of recent log syncs, or 0 if there were too few syncs."""
@@ -133,7 +133,7 @@ class ActivityRecorder:
     def activity(self) -> pb.Activity:
         return pb.Activity(
             now=self._wall_clock(),
-            happenings=self._events,
+            events=self._events,
             commits=self._commits.seconds,
             unknown_commits=[position for position, is_known in enumerate(self._known_seconds) if not is_known],
             loads=self._loads.rate(),
@@ -196,7 +196,7 @@ class ActivityRecorder:
 
     def _record_event(self, kind: str, text: str, number: int = 0, at: float | None = None) -> None:
         self._events.append(
-            pb.Happening(at=self._wall_clock() if at is None else at, kind=kind, text=text, number=number)
+            pb.ActivityEvent(at=self._wall_clock() if at is None else at, kind=kind, text=text, number=number)
         )
 
     def _on_role_changed(self, change: RoleChange) -> None:
@@ -299,5 +299,5 @@ class _LatencyWindow:
         return pb.Latency(
             name=self.name,
             median=estimate_quantile(bounds, counts, 0.5),
-            highest=estimate_quantile(bounds, counts, 0.99),
+            p99=estimate_quantile(bounds, counts, 0.99),
         )

@@ -37,7 +37,7 @@ from raftstorage.node.replica.admission import Amount
 from raftstorage.node.replica.lag import Lag
 from raftstorage.node.rpc.x509 import earliest_expiry
 from raftstorage.node.versions import VERSIONS
-from raftstorage.proto.admin_pb2 import Installation, Validity
+from raftstorage.proto.admin_pb2 import CertificateValidity, Installation
 from raftstorage.proto.settings.upkeep import CONTINUOUS_JOBS, OFFLOAD, PACK, RESTORE, TEST_RESTORE, VERIFY
 from raftstorage.proto.transport.tls import Access, TlsFiles
 
@@ -421,7 +421,7 @@ class NodeMetrics:
         found = (each for each in self._process.collect() if each.name == "process_resident_memory_bytes")
         return next((int(each.samples[0].value) for each in found), 0)
 
-    def certificate(self) -> Validity | None:
+    def certificate(self) -> CertificateValidity | None:
         """Return the validity of the certificate that expires first, among this node's certificate and its CAs.
 
         Returns None if there is no certificate or it cannot be read at the moment.

@@ -191,7 +191,7 @@ class TransferPolicy:
             obstacle = ZoneStatus.UNKNOWN_ZONE if unknown else ZoneStatus.NO_VOTER
             return ZoneStatus(obstacle=obstacle, node_id=min(unknown, default=0))
         if not (willing := [node for node in in_zone if notes[node].leader_zone == wanted]):
-            return ZoneStatus(obstacle=ZoneStatus.OTHER_OPTION, node_id=in_zone[0])
+            return ZoneStatus(obstacle=ZoneStatus.OTHER_LEADER_ZONE, node_id=in_zone[0])
         waits = {node: self.pauses.remaining_seconds(node, now) for node in willing}
         if not (allowed := [node for node in willing if not waits[node]]):
             first = min(willing, key=waits.__getitem__)

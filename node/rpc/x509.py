@@ -15,7 +15,7 @@ from functools import lru_cache
 from pathlib import Path
 from typing import NamedTuple
 
-from raftstorage.proto.admin_pb2 import Validity
+from raftstorage.proto.admin_pb2 import CertificateValidity
 from raftstorage.proto.auth import roles_from_uris
 from raftstorage.proto.transport.tls import (
     VALIDITY_ERRORS,
@@ -127,7 +127,7 @@ def _read(path: Path) -> frozenset[CertificateId]:
     return frozenset(numbers)
 
 
-def earliest_expiry(files: TlsFiles) -> Validity:
+def earliest_expiry(files: TlsFiles) -> CertificateValidity:
     """Return the validity of the first to expire among the node's certificate, its intermediates and its CA.
 
     The result is cached, so do not modify it. Raises ValueError or OSError if the files cannot be read.
@@ -152,7 +152,9 @@ def count_passed_validity_bounds(files: TlsFiles, now: float) -> int:
 
 
 @lru_cache(maxsize=1)
-def _read_validities(files: TlsFiles, _state: object) -> tuple[list[Validity], list[Validity]]:
+def _read_validities(
+    files: TlsFiles, _state: object
+) -> tuple[list[CertificateValidity], list[CertificateValidity]]:
     """Return the validities of the node's certificate chain, and those of the trusted CAs that have issued it."""
     if files.certificate is None or files.key is None:
         raise ValueError("no certificate is configured")
@@ -206,7 +208,7 @@ def _certificates(content: bytes) -> list[str]:
     return found
 
 
-def validity(chain: str, *, is_ca: bool = False) -> Validity:
+def validity(chain: str, *, is_ca: bool = False) -> CertificateValidity:
     """Return the validity of the first certificate in a PEM chain. Raises ValueError if there is none."""
     from cryptography import x509
 
@@ -215,4 +217,4 @@ def validity(chain: str, *, is_ca: bool = False) -> Validity:
     except (ValueError, x509.InvalidVersion) as error:
         raise ValueError("no certificate") from error
     begin, end = certificate.not_valid_before_utc, certificate.not_valid_after_utc
-    return Validity(begin=begin.timestamp(), end=end.timestamp(), authority=is_ca)
+    return CertificateValidity(begin=begin.timestamp(), end=end.timestamp(), authority=is_ca)

@@ -49,25 +49,25 @@ class ClientInspector:
         self._sessions = sessions
         self._logged: list[float] = []
 
-    def holds(self) -> list[pb.Hold]:
+    def held_locks(self) -> list[pb.HeldLocks]:
         """Return the voted transactions that block other transactions, oldest first."""
         blocking = self._coordinator.blocking_votes()
         oldest = sorted(blocking, key=lambda txn: txn.deadline)[:MAX_REPORTED]
-        return [self._describe_hold(txn, blocking[txn]) for txn in oldest]
+        return [self._describe_locks(txn, blocking[txn]) for txn in oldest]
 
     def blocking_commits(self) -> list[pb.BlockingCommit]:
         """Return the commits in progress that block other transactions, the longest wait first."""
         return _describe_blocking(self._coordinator.commits_in_progress().values())
 
-    def contended(self) -> list[pb.Contended]:
+    def contended(self) -> list[pb.ContendedObject]:
         """Return the objects that have had the most conflicts recently. Only the leader records conflicts."""
         found = self._coordinator.contention.most_contended(MAX_REPORTED, asyncio.get_running_loop().time())
-        return [pb.Contended(class_name=self._class_of(each.oid), **each._asdict()) for each in found]
+        return [pb.ContendedObject(class_name=self._class_of(each.oid), **each._asdict()) for each in found]
 
     def connected(self, viewer: Caller) -> list[pb.ConnectedClient]:
         """Describe the clients. A `viewer` with scoped roles does not see their roles in other databases."""
         blocking = self._coordinator.blocking_votes()
-        holds = _by_owner(self._coordinator.voted.values())
+        voted = _by_owner(self._coordinator.voted.values())
         waits = _by_owner(self._coordinator.waiting_transactions())
         holders: dict[bytes, LockRequest] = {oid: txn for txn, oids in blocking.items() for oid in oids}
         # A commit outlives its session, so it is listed with the latest session of its client.
@@ -83,8 +83,8 @@ class ClientInspector:
                 seconds=now - session.connected_at,
                 roles=sorted(session.roles if viewer.is_scoped else session.caller.roles),
                 read_only="vote" not in session.allowed,
-                holds=[self._describe_hold(txn, blocking.get(txn, {})) for txn in holds.get(session, ())],
-                waits=[
+                held_locks=[self._describe_locks(txn, blocking.get(txn, {})) for txn in voted.get(session, ())],
+                lock_waits=[
                     self._describe_wait(txn, holders.get(txn.blocked_on), now) for txn in waits.get(session, ())
                 ],
                 blocking_commits=_describe_blocking(commits.get(session, ())),
@@ -117,20 +117,21 @@ class ClientInspector:
         if len(self._logged) >= MAX_LOGGED:
             return
         self._logged.append(now)
-        hold = self._describe_hold(vote, self._coordinator.blocking_votes().get(vote, {}))
+        locks = self._describe_locks(vote, self._coordinator.blocking_votes().get(vote, {}))
         log.warning(
-            "%s did not finish its transaction within %.0f s and lost its lock on %s; transactions " "waiting: %d",
-            describe_client(hold.client), hold.seconds, describe_object(hold.oid, hold.class_name), hold.waiting,
+            "%s did not finish its transaction within %.0f s and lost its lock on %s; transactions waiting: %d",
+            describe_client(locks.client), locks.seconds, describe_object(locks.oid, locks.class_name),
+            locks.waiting,
         )  # fmt: skip
 
-    def _describe_hold(self, txn: PendingTransaction, waiters: dict[bytes, int]) -> pb.Hold:
+    def _describe_locks(self, txn: PendingTransaction, waiters: dict[bytes, int]) -> pb.HeldLocks:
         """Describe a vote's locks. `waiters` has the number of waiting transactions for each oid."""
         seconds, left = self._coordinator.lease_times(txn, asyncio.get_running_loop().time())
         oid = max(waiters, key=waiters.__getitem__, default=next(iter(txn.written or txn.checked), b""))
-        return pb.Hold(
+        return pb.HeldLocks(
             client=_client(txn.owner),
             seconds=seconds,
-            left=left,
+            remaining_seconds=left,
             user=sanitize_text(txn.transaction.user.decode(errors="replace")),
             objects=len(txn.written) + len(txn.checked),
             waiting=sum(waiters.values()),
@@ -138,8 +139,8 @@ class ClientInspector:
             class_name=self._class_of(oid),
         )
 
-    def _describe_wait(self, txn: PendingTransaction, holder: LockRequest | None, now: float) -> pb.Wait:
-        return pb.Wait(
+    def _describe_wait(self, txn: PendingTransaction, holder: LockRequest | None, now: float) -> pb.LockWait:
+        return pb.LockWait(
             seconds=now - txn.waiting_since,
             oid=_reported_oid(txn.blocked_on),
             class_name=self._class_of(txn.blocked_on),

@@ -99,7 +99,7 @@ class StagingArea:
             for name, part in self._staged.items()
             if part.position
         ]
-        return pb.SnapshotRequest(snapshot_id=self.manifest.snapshot_id, have=have)
+        return pb.SnapshotRequest(snapshot_id=self.manifest.snapshot_id, received=have)
 
     async def available_bytes(self) -> int:
         """Return the bytes available for a snapshot: the free space plus the staged files. May raise OSError."""

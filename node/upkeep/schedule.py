@@ -230,7 +230,7 @@ class Schedule:
     def record_pass(self, name: str, now: float, problem: str) -> None:
         """Record that a job has been through all databases. That is a success unless there was a `problem`."""
         job = self._jobs[name]
-        job.has_passed, self._exits[name] = True, 0
+        job.has_finished_pass, self._exits[name] = True, 0
         if problem:
             self.record_failure(name, now, problem)
         else:
@@ -315,7 +315,11 @@ class Schedule:
         if kind.deletes_by and (reason := self._find_disagreement(kind, seen)):
             return reason
         is_encrypted = self._is_set_anywhere("backup-key-file", seen)
-        if job.name == BACKUP and is_encrypted and not (job.has_passed or "backup-key-file" in self._settings):
+        if (
+            job.name == BACKUP
+            and is_encrypted
+            and not (job.has_finished_pass or "backup-key-file" in self._settings)
+        ):
             return "paused: the leader has no backup-key-file"
         if job.name == PRUNE and seen.is_single_writer and BACKUP in seen.separate:
             return "paused: without conditional PUT, only the separate backup job may prune"
@@ -324,7 +328,7 @@ class Schedule:
         if seen.now < job.next_run:
             return "waits to retry" if job.failures else "scheduled"
         # A pack waits for a backup only in the databases to which the backup has subscribed.
-        if kind.follows_backup and BACKUP in self._jobs and not self._jobs[BACKUP].has_passed:
+        if kind.follows_backup and BACKUP in self._jobs and not self._jobs[BACKUP].has_finished_pass:
             return "waits for the first backup"
         # A prune does not contact the cluster. Only a successful run shows that the backup is still this site's.
         if job.name == PRUNE and not _is_succeeding(self._jobs[BACKUP], seen.now):

@@ -120,7 +120,7 @@ class _Node:
 
     async def hold(self, wait_seconds: float, resources: AsyncExitStack) -> None:
         """Keep other runs away from the node until `resources` is closed."""
-        request = pb.EraseRequest(action=pb.EraseRequest.HOLD, run_id=self._run_id, wait_seconds=wait_seconds)
+        request = pb.EraseRequest(action=pb.EraseRequest.BEGIN, run_id=self._run_id, wait_seconds=wait_seconds)
         reports = await resources.enter_async_context(aclosing(self.stub.Erase(request)))
         await self._read_result(reports, lambda report: None)
         resources.push_async_callback(cancel_tasks, [asyncio.create_task(_discard_reports(reports))])

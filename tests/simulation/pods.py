@@ -80,7 +80,7 @@ class PodNode(SimNode):
         super().__init__(identity.node_id, address, world, network, dict(identity.members), watcher)
         self._identity = identity
         self._directory = directory
-        self._me = Member(self.id, address=address, instance=identity.instance, version=VERSIONS.level)
+        self._me = Member(self.id, address=address, instance=identity.instance, max_level=VERSIONS.level)
 
     def _open(self) -> None:
         super()._open()

@@ -43,7 +43,7 @@ class ErasureService:
 
     def serve(self, request: pb.EraseRequest) -> Reports:
         """Return the reports of a call. Reading them raises AdminError."""
-        return self._hold(request) if request.action == pb.EraseRequest.HOLD else self._work(request)
+        return self._hold(request) if request.action == pb.EraseRequest.BEGIN else self._work(request)
 
     async def _hold(self, request: pb.EraseRequest) -> Reports:
         if not (request.run_id and 0 < request.wait_seconds <= MAX_WAIT_SECONDS):
@@ -133,7 +133,7 @@ class _Run:
     async def _perform(self, request: pb.EraseRequest) -> pb.EraseReport:
         digests: list[pb.DatabaseDigest] = []
         match request.action:
-            case pb.EraseRequest.HOLD:
+            case pb.EraseRequest.BEGIN:
                 await self._list_earlier_packs()
             case pb.EraseRequest.INSPECT:
                 await self._eraser.inspect()

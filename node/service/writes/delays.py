@@ -10,7 +10,7 @@ from raftstorage.node.replica.database import DatabaseDriver
 from raftstorage.node.rpc.auth import Caller
 from raftstorage.node.service.writes.subscriber_names import redact
 from raftstorage.proto import storage_pb2 as pb
-from raftstorage.proto.admin_pb2 import HeldJob, UpkeepState
+from raftstorage.proto.admin_pb2 import DelayedJob, UpkeepState
 from raftstorage.proto.delays import ALL_JOBS, MAX_DELAY_SECONDS
 from raftstorage.proto.settings.upkeep import BACKUP, IDLE_STATE, OFFLOAD, PACK, PRUNE
 from raftstorage.proto.tids import next_tid, tid_to_seconds
@@ -18,18 +18,18 @@ from raftstorage.proto.tids import next_tid, tid_to_seconds
 
 def find_held_jobs(
     driver: DatabaseDriver, packing: pb.PackState, trusted_lag: float, caller: Caller
-) -> Iterator[HeldJob]:
+) -> Iterator[DelayedJob]:
     """Yield the jobs that are held back. `trusted_lag` is how far the trusted time is behind the clock."""
     if trusted_lag > MAX_DELAY_SECONDS:
         is_advisory = not _has_deleting_job(driver.databases)
-        yield HeldJob(job=ALL_JOBS, cause=pb.Delay.TRUSTED_TIME, seconds=trusted_lag, is_advisory=is_advisory)
+        yield DelayedJob(job=ALL_JOBS, cause=pb.Delay.TRUSTED_TIME, seconds=trusted_lag, is_advisory=is_advisory)
     engine = driver.engine
     delay, role = engine.state.periods.pack_delay, engine.site_role
     # A pack skips a finished copy by design, until the copy's first commit.
     is_finished = delay.cause == pb.Delay.UNFINISHED_COPY and not engine.filled_tid
     is_resolved = is_finished and not engine.is_unchanged_copy
     if delay.cause and not (is_resolved or role.replication_id or role.is_fenced):  # only the primary site packs
-        yield HeldJob(job=PACK, cause=delay.cause, seconds=delay.seconds, is_advisory=is_finished)
+        yield DelayedJob(job=PACK, cause=delay.cause, seconds=delay.seconds, is_advisory=is_finished)
     awaited = {each.name for each in packing.awaited_subscribers}
     for each in engine.subscriptions.by_name.values():
         name = redact(each, caller).name
@@ -37,11 +37,11 @@ def find_held_jobs(
             each.name in awaited
             and (lag := tid_to_seconds(packing.requested_tid) - each.caught_up_at / 1000) > MAX_DELAY_SECONDS
         ):
-            yield HeldJob(job=PACK, cause=pb.Delay.SUBSCRIBER, seconds=lag, subscriber=name)
+            yield DelayedJob(job=PACK, cause=pb.Delay.SUBSCRIBER, seconds=lag, subscriber=name)
         if each.delay.cause:
-            yield HeldJob(job=PRUNE, cause=each.delay.cause, seconds=each.delay.seconds, subscriber=name)
+            yield DelayedJob(job=PRUNE, cause=each.delay.cause, seconds=each.delay.seconds, subscriber=name)
         if each.refusal:
-            yield HeldJob(job=BACKUP, cause=each.refusal, subscriber=name)
+            yield DelayedJob(job=BACKUP, cause=each.refusal, subscriber=name)
 
 
 def _has_deleting_job(databases: Databases) -> bool:

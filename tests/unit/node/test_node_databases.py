@@ -90,7 +90,7 @@ def test_a_lock_in_one_database_does_not_block_another(hosting: Hosting) -> None
     held = vote_one(shop)
     blog.tpc_finish(vote_one(blog))
     clients = hosting.admin().Clients(admin_pb2.ClientsRequest(database="shop"), timeout=SECONDS).clients
-    assert [(each.client.database, len(each.holds)) for each in clients] == [("shop", 1)]
+    assert [(each.client.database, len(each.held_locks)) for each in clients] == [("shop", 1)]
     shop.tpc_finish(held)
 
 

@@ -126,7 +126,7 @@ def test_only_the_thread_that_waits_for_a_lock_counts_the_wait(db, nodes, trace,
         holder = pool.submit(trace, lambda: write(db, "hot", gate))
         assert gate.has_voted.wait(60)
         waiter = pool.submit(trace, lose)
-        wait_for(lambda: nodes.call(nodes.nodes[1]._storage.default.clients.holds), "the second vote to wait")
+        wait_for(lambda: nodes.call(nodes.nodes[1]._storage.default.clients.held_locks), "the second vote to wait")
         bystander = trace(lambda: write(db, "other"))
         time.sleep(HOLD_SECONDS)
         gate.may_finish.set()

@@ -35,13 +35,13 @@ from tests.support.engines import RocksEngine
 
 CLUSTER, HISTORY, INSTANCE = "c" * 32, "a" * 32, "1" * 32
 VOTERS = Membership(
-    tuple(Member(node, address=f"n{node}:1", instance=str(node) * 32, version=4) for node in (1, 2, 3)),
+    tuple(Member(node, address=f"n{node}:1", instance=str(node) * 32, max_level=4) for node in (1, 2, 3)),
     highest_id=5,
     level=4,
     timeline_id=HISTORY,
     past_timeline_ids=("b" * 32,),
 )
-JOINT = apply_change(VOTERS, Change(remove=frozenset({1}), add=(Member(6, address="n6:1", version=4),)))
+JOINT = apply_change(VOTERS, Change(remove=frozenset({1}), add=(Member(6, address="n6:1", max_level=4),)))
 LEARNING = replace(VOTERS, members=(replace(VOTERS.members[0], role=MemberRole.LEARNER), *VOTERS.members[1:]))
 INITIAL_MEMBERS = {1: "n1:1", 2: "n2:1", 3: "n3:1"}
 
@@ -136,7 +136,7 @@ def test_all_of_the_nodes_data_is_recovered(
         name = recovery.recover()
     after = latest_membership(path)
     assert after == Membership(
-        (Member(1, address="n1:1", version=VERSIONS.level),),
+        (Member(1, address="n1:1", max_level=VERSIONS.level),),
         highest_id=membership.highest_id,
         level=OID_SKIP_LEVEL,
         timeline_id=name,

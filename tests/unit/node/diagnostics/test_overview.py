@@ -17,7 +17,7 @@ NOW = 1_800_000_000.0  # 2027-01-15 08:00:00
 
 def make_status(
     node_id: int,
-    events: Sequence[pb.Happening] = (),
+    events: Sequence[pb.ActivityEvent] = (),
     *,
     clock: float = NOW,
     age: float = 0.0,
@@ -27,8 +27,8 @@ def make_status(
     """Return the status of one node in a three-node cluster, at the address 10.0.0.<node_id>."""
     role = "leader" if node_id == leader else "follower"
     elapsed = {"commit": 0.002, "load": 0.0005, "sync": 0.001}
-    latencies = [pb.Latency(name=name, median=each, highest=3 * each) for name, each in elapsed.items()]
-    activity = pb.Activity(now=clock, happenings=events, commits=commits, loads=100.4, latencies=latencies)
+    latencies = [pb.Latency(name=name, median=each, p99=3 * each) for name, each in elapsed.items()]
+    activity = pb.Activity(now=clock, events=events, commits=commits, loads=100.4, latencies=latencies)
     reply = pb.StatusReply(
         node_id=node_id, role=role, leader_id=leader, term=7, activity=activity, uptime_seconds=90, sessions=2
     )
@@ -41,8 +41,8 @@ def make_status(
     return NodeStatus(f"10.0.0.{node_id}:7441", reply, age=age)
 
 
-def make_event(ago: float, text: str, number: int = 0, clock: float = NOW) -> pb.Happening:
-    return pb.Happening(at=clock - ago, kind="leader", text=text, number=number)
+def make_event(ago: float, text: str, number: int = 0, clock: float = NOW) -> pb.ActivityEvent:
+    return pb.ActivityEvent(at=clock - ago, kind="leader", text=text, number=number)
 
 
 def event_summaries(seen: Overview) -> list[tuple[str, str, list[int]]]:
@@ -182,7 +182,7 @@ def test_a_leader_that_becomes_reachable_again_is_a_new_event() -> None:
 def test_an_events_time_does_not_depend_on_the_age_of_the_response() -> None:
     def event(age: float, clock: float) -> Event:
         return build_overview(
-            [make_status(1, [pb.Happening(at=NOW - 60, text="x")], clock=clock, age=age)], NOW
+            [make_status(1, [pb.ActivityEvent(at=NOW - 60, text="x")], clock=clock, age=age)], NOW
         ).events[0]
 
     assert event(0.0, NOW).time == event(1.2, NOW - 1.3).time == "07:59:00"

@@ -35,7 +35,7 @@ CASES = {
     "NONE": (outside(ZoneStatus.NONE), "about to hand over to node 3"),
     "NO_VOTER": (outside(ZoneStatus.NO_VOTER), "node 1, is outside the preferred zone 'a': no voter has that"),
     "UNKNOWN_ZONE": (outside(ZoneStatus.UNKNOWN_ZONE), "node 3 is unreachable"),
-    "OTHER_OPTION": (outside(ZoneStatus.OTHER_OPTION), "node 3 is in that zone, but"),
+    "OTHER_LEADER_ZONE": (outside(ZoneStatus.OTHER_LEADER_ZONE), "node 3 is in that zone, but"),
     "RESIGNED": (outside(ZoneStatus.RESIGNED), "operator's order\n  -> wait 5 min"),
     "RECENT_TRANSFER": (outside(ZoneStatus.RECENT_TRANSFER), "10 minutes\n  -> wait 5 min"),
     "UNHEALTHY": (outside(ZoneStatus.UNHEALTHY), "node 3 has not been healthy"),

@@ -61,7 +61,7 @@ class Harness:
 
     def new_events(self) -> list[str]:
         """Return the events that were not returned before."""
-        events = self.recorder.activity().happenings
+        events = self.recorder.activity().events
         found = [f"{each.kind}: {each.text}" for each in events[self.events_seen :]]
         self.events_seen = len(events)
         return found
@@ -113,7 +113,7 @@ def test_an_election_is_reported_once_and_a_missing_leader_after_a_delay() -> No
     world.advance(2)
     world.advance(2)
     assert world.new_events() == ["leader: no leader"]
-    assert world.recorder.activity().happenings[-1].at == lost
+    assert world.recorder.activity().events[-1].at == lost
     world.role(Role.FOLLOWER, 6, 1)
     world.advance()
     assert world.new_events() == ["leader: node 1 leads, term 6"], "the leader must be reported again after a gap"
@@ -139,7 +139,7 @@ def test_peers_members_the_disk_packs_and_snapshots() -> None:
         "members: node 3 was removed",
         "members: node 4 joined, and is a learner",
     ], "losing the connection to a former member must not be an event"
-    assert {each.number for each in world.recorder.activity().happenings[-3:]} == {77}
+    assert {each.number for each in world.recorder.activity().events[-3:]} == {77}
     world.driver.membership = Membership((Member(1, address="n1:2"), VOTERS[1], Member(4, address="n4:1")))
     world.advance()
     assert world.new_events() == ["members: node 4 votes now"]
@@ -215,7 +215,7 @@ def test_latencies_cover_only_the_last_seconds() -> None:
     world.advance()
     (latency,) = world.recorder.activity().latencies
     assert latency.name == "sync"
-    assert 0.001 < latency.median < latency.highest <= 0.002
+    assert 0.001 < latency.median < latency.p99 <= 0.002
     for _ in range(11):
         world.advance()
     assert not world.recorder.activity().latencies
@@ -226,7 +226,7 @@ def test_the_history_is_bounded() -> None:
     for _ in range(MAX_EVENTS):
         world.connected ^= {2}
         world.advance()
-    assert len(world.recorder.activity().happenings) == MAX_EVENTS
+    assert len(world.recorder.activity().events) == MAX_EVENTS
 
 
 @pytest.mark.parametrize(
@@ -240,7 +240,7 @@ def test_estimate_quantile(counts: list[int], share: float, value: float) -> Non
 def test_starts_of_earlier_processes_are_reported() -> None:
     world = Harness()
     world.recorder.record_earlier_starts([900.0, 990.0], 7)
-    found = [(each.at, each.text, each.number) for each in world.recorder.activity().happenings]
+    found = [(each.at, each.text, each.number) for each in world.recorder.activity().events]
     assert found == [(900.0, "node 1 started", 5), (990.0, "node 1 started", 6), (1000.0, "node 1 started", 0)]
 
 

@@ -158,7 +158,7 @@ def test_invalid_positions_are_an_invalid_argument(tmp_path: Path) -> None:
             if chunk.HasField("manifest"):
                 snapshot_id = chunk.manifest.snapshot_id
         return pb.SnapshotRequest(
-            snapshot_id=snapshot_id, have=[pb.SnapshotPosition(file="../db/000000.sst", bytes=1)]
+            snapshot_id=snapshot_id, received=[pb.SnapshotPosition(file="../db/000000.sst", bytes=1)]
         )
 
     failed = status_of(work, tmp_path)

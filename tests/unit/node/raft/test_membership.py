@@ -206,22 +206,22 @@ def test_a_node_is_bound_to_its_directory() -> None:
 
 
 def test_the_feature_level_needs_support_from_all_members_and_never_decreases() -> None:
-    updated = apply_change(BEGIN, Change(update=tuple(Member(node, version=2) for node in (1, 2, 3))))
+    updated = apply_change(BEGIN, Change(update=tuple(Member(node, max_level=2) for node in (1, 2, 3))))
     with pytest.raises(
         MembershipError, match="node 4 supports only feature level 0, but the cluster would use level 2"
     ):
         apply_change(updated, Change(level=2))
-    raised = apply_change(updated, Change(update=(Member(4, version=3),), level=2))
+    raised = apply_change(updated, Change(update=(Member(4, max_level=3),), level=2))
     assert (raised.level, raised.is_joint) == (2, False)
     with pytest.raises(MembershipError, match="cannot be lowered"):
         apply_change(raised, Change(level=1))
     with pytest.raises(
         MembershipError, match="node 5 supports only feature level 1, but the cluster would use level 2"
     ):
-        apply_change(raised, Change(add=(Member(5, LEARNER, version=1),)))
+        apply_change(raised, Change(add=(Member(5, LEARNER, max_level=1),)))
     with pytest.raises(MembershipError, match="node 4 supports only feature level 1"):
-        apply_change(raised, Change(update=(Member(4, version=1),)))
-    assert apply_change(raised, Change(add=(Member(5, LEARNER, version=2),))).level == 2
+        apply_change(raised, Change(update=(Member(4, max_level=1),)))
+    assert apply_change(raised, Change(add=(Member(5, LEARNER, max_level=2),))).level == 2
 
 
 # ---- bytes ---------------------------------------------------------------------------------------------------
@@ -231,7 +231,7 @@ def test_timelines_are_remembered_and_only_a_forced_cluster_abandons_them() -> N
     with pytest.raises(MembershipError, match="feature level"):
         start_timeline(replace(BEGIN, level=TIMELINE_FEATURE_LEVEL - 1), "a")
     first = force_single_member(BEGIN, 2, TIMELINE_FEATURE_LEVEL, "a")
-    assert first.members == (Member(2, VOTER, "two:1", version=TIMELINE_FEATURE_LEVEL),)
+    assert first.members == (Member(2, VOTER, "two:1", max_level=TIMELINE_FEATURE_LEVEL),)
     assert (first.highest_id, first.level, first.past_timeline_ids) == (4, TIMELINE_FEATURE_LEVEL, ())
     second = apply_change(first, Change(timeline_id="b"))
     forced = force_single_member(second, 7, TIMELINE_FEATURE_LEVEL, "c")

@@ -53,7 +53,7 @@ def reachable(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def joining(**changes: Any) -> pb.JoinRequest:
-    fields = {"address": "new:1", "instance": NEW, "version": VERSIONS.level}
+    fields = {"address": "new:1", "instance": NEW, "max_level": VERSIONS.level}
     return pb.JoinRequest(**fields | {"protocol_version": VERSIONS.protocol[1]} | changes)
 
 
@@ -199,6 +199,6 @@ def test_status_lists_the_peers_and_the_databases_that_have_no_service_yet(tmp_p
             admin = await service(cluster)
             reply = await admin.Status(pb.StatusRequest(databases=True), Context())
             assert {peer.node_id for peer in reply.peers} == {1, 2, 3} - {reply.node_id}
-            assert len(reply.databases) == 1 and not reply.holds
+            assert len(reply.databases) == 1 and not reply.held_locks
 
     run(work())

@@ -38,7 +38,7 @@ def test_an_expired_lease_is_logged_with_its_client(caplog: pytest.LogCaptureFix
             await other.hello()
             with stopped_clock() as clock:
                 await hung.ask(vote=vote(A, 1, 2))
-                assert env.service.clients.holds() == [], "a lock without waiters must not be listed"
+                assert env.service.clients.held_locks() == [], "a lock without waiters must not be listed"
                 waits = await other.send(vote=vote(B, 2))
                 await other.ask(size=pb.Size())  # by then the vote has arrived
                 clock.return_value += 0.25
@@ -67,7 +67,7 @@ def test_holders_and_waiters_are_reported_and_disconnecting_releases_locks() -> 
             await hung.ask(vote=vote(A, 1, 2))
             waits = await old.send(vote=vote(B, 2))
             # there is no event to wait for
-            while not (holds := env.service.clients.holds()):  # noqa: ASYNC110
+            while not (holds := env.service.clients.held_locks()):  # noqa: ASYNC110
                 await asyncio.sleep(0)
             (hold,) = holds
             assert (hold.client.host, hold.user, hold.objects, hold.waiting) == (
@@ -77,8 +77,8 @@ def test_holders_and_waiters_are_reported_and_disconnecting_releases_locks() -> 
                 1,
             )
             first, second = env.service.clients.connected(Caller())
-            assert (first.client.id, len(first.holds), len(first.waits)) == ("1f" * 16, 1, 0)
-            assert (second.client.name, second.waits[0].oid, second.waits[0].holder.name) == (
+            assert (first.client.id, len(first.held_locks), len(first.lock_waits)) == ("1f" * 16, 1, 0)
+            assert (second.client.name, second.lock_waits[0].oid, second.lock_waits[0].holder.name) == (
                 "",
                 oid(2),
                 hold.client.name,
@@ -109,8 +109,8 @@ def test_a_commit_in_replication_is_listed_and_too_late_to_abort_even_after_a_re
             for _ in range(2):
                 listed = {each.client.id: each for each in env.service.clients.connected(Caller())}
                 (commit,) = listed["1f" * 16].blocking_commits
-                assert (commit.phase, commit.waiting, listed["1f" * 16].holds) == ("replication", 1, [])
-                assert listed["0" * 32].waits[0].holder.id == "1f" * 16
+                assert (commit.phase, commit.waiting, listed["1f" * 16].held_locks) == ("replication", 1, [])
+                assert listed["0" * 32].lock_waits[0].holder.id == "1f" * 16
                 assert env.service.clients.disconnect("1f" * 16) == (0, 0, 1)
                 await holder.code()
                 holder = env.connect()

@@ -27,7 +27,7 @@ def status(node_id: int) -> pb.StatusReply:
     reply.subscribers.add(name="n9:7441/backup", test_restore_problem="n9:7441 is <b>away</b>")
     reply.timeline_id, reply.problems[:] = "ab" * 16, [f"n9:7441 is <b>away</b> from {node_id}"]
     client = pb.Client(id="ab" * 16, name="abab", host="n7:7441")
-    reply.holds.add(client=client, user="abab", seconds=9, waiting=1, class_name="abab")
+    reply.held_locks.add(client=client, user="abab", seconds=9, waiting=1, class_name="abab")
     reply.contended.add(class_name="abab", conflicts=1000, share=0.9)
     reply.databases.add(name="1", subscribers=reply.subscribers).contended.add(class_name="abab")
     reply.databases[0].blocking_commits.add(client=client, phase="resend", waiting=1, wait_seconds=9)

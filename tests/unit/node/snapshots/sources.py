@@ -103,7 +103,7 @@ class Source:
         yield pb.SnapshotChunk(manifest=self.manifest)
         if request.snapshot_id not in ("", self.manifest.snapshot_id):
             return
-        have = {each.file: each.bytes for each in request.have}
+        have = {each.file: each.bytes for each in request.received}
         for name, content in self.contents.items():
             for offset in range(have.get(name, 0), len(content), CHUNK):
                 yield piece(name, offset, content[offset : offset + CHUNK])

@@ -118,7 +118,7 @@ def test_files_shared_with_a_new_snapshot_are_kept(disk: ModelDisk) -> None:
     assert fetched.index == 20
     assert source.sent == len(b"another" + b"new")
     assert [each.snapshot_id for each in source.requests] == ["a" * 32, "b" * 32]
-    assert {each.file: each.bytes for each in source.requests[1].have} == {"000007.sst": 950}
+    assert {each.file: each.bytes for each in source.requests[1].received} == {"000007.sst": 950}
 
 
 def test_fetch_gives_up_if_the_snapshot_changes_on_every_request(disk: ModelDisk) -> None:
@@ -266,7 +266,7 @@ def test_a_fetch_can_be_cancelled_at_any_chunk(disk: ModelDisk, number: int) -> 
         assert source.streams == 0 and fetching.progress() == (0, 0)
         source = Source()
         check_fetched(disk, await fetching.fetch(source))
-        assert source.sent == TOTAL - sum(each.bytes for each in source.requests[0].have)
+        assert source.sent == TOTAL - sum(each.bytes for each in source.requests[0].received)
 
     run(work())
 

@@ -60,7 +60,7 @@ def test_stream_resumes_at_the_requested_positions(tmp_path: Path) -> None:
     async def work(node: ServingNode) -> None:
         manifest, _ = await node.take(until=2)
         have = [pb.SnapshotPosition(file="000001.sst", bytes=MIB), pb.SnapshotPosition(file="CURRENT", bytes=16)]
-        request = pb.SnapshotRequest(snapshot_id=manifest.snapshot_id, have=have)
+        request = pb.SnapshotRequest(snapshot_id=manifest.snapshot_id, received=have)
         again, contents = await node.take(request=request)
         assert again == manifest
         assert contents == {"000001.sst": (node.database / "000001.sst").read_bytes()[MIB:], "CURRENT": b""}
@@ -74,10 +74,10 @@ def test_request_for_a_removed_snapshot_gets_a_new_manifest(tmp_path: Path) -> N
 
     async def work(node: ServingNode) -> None:
         have = [pb.SnapshotPosition(file="gone.sst", bytes=5), pb.SnapshotPosition(file="CURRENT", bytes=16)]
-        manifest, contents = await node.take(request=pb.SnapshotRequest(snapshot_id="f" * 32, have=have))
+        manifest, contents = await node.take(request=pb.SnapshotRequest(snapshot_id="f" * 32, received=have))
         assert manifest.snapshot_id != "f" * 32
         assert contents == {"000001.sst": b"", "CURRENT": b""}
-        request = pb.SnapshotRequest(snapshot_id=manifest.snapshot_id, have=have[1:])
+        request = pb.SnapshotRequest(snapshot_id=manifest.snapshot_id, received=have[1:])
         assert (await node.take(request=request))[1]["000001.sst"] == (node.database / "000001.sst").read_bytes()
 
     served(tmp_path, work)
@@ -91,7 +91,7 @@ def test_invalid_resume_positions_are_rejected(tmp_path: Path, file: str, positi
         manifest, _ = await node.take()
         have = [pb.SnapshotPosition(file=file, bytes=position)]
         with pytest.raises(BadRequest):
-            await node.take(request=pb.SnapshotRequest(snapshot_id=manifest.snapshot_id, have=have))
+            await node.take(request=pb.SnapshotRequest(snapshot_id=manifest.snapshot_id, received=have))
 
     served(tmp_path, work)
 

@@ -87,7 +87,7 @@ def test_nothing_is_deleted_in_a_directory_whose_links_are_unknown(node, backup,
     cluster.members[node] = cluster.members[node] | stores
     cluster.elect()
     assert set(JOBS) - cluster.run_day(stores=stores if node == 1 else resolved) == set(stopped.split())
-    assert all(job.has_passed for job in cluster.schedule.state.jobs), "the jobs' records must be kept"
+    assert all(job.has_finished_pass for job in cluster.schedule.state.jobs), "the jobs' records must be kept"
 
 
 def test_a_year_with_leader_changes_and_an_outage(seed):

@@ -183,10 +183,10 @@ def test_a_client_that_blocks_others_is_reported() -> None:
     statuses = [node(1, "leader", 1), node(2, "follower", 1), node(3, "follower", 1)]
     assert statuses[0].reply is not None
     client = pb.Client(id="1f" * 16, name="[red]slow", host="web-1", process=7)
-    statuses[0].reply.holds.add(
-        client=client, seconds=6, left=24, waiting=3, oid=b"\0" * 7 + b"\1", class_name="a.B"
+    statuses[0].reply.held_locks.add(
+        client=client, seconds=6, remaining_seconds=24, waiting=3, oid=b"\0" * 7 + b"\1", class_name="a.B"
     )
-    statuses[0].reply.holds.add(client=client, seconds=0.5, left=29.5, waiting=1)
+    statuses[0].reply.held_locks.add(client=client, seconds=0.5, remaining_seconds=29.5, waiting=1)
     (found,) = diagnose(statuses)
     assert found.text == (
         'client "[red]slow" (process 7 on web-1) has held object 0x1 (a.B) for 6 s, and 3 transactions wait for it'

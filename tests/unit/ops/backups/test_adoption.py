@@ -29,7 +29,7 @@ def test_a_recovered_cluster_changes_nothing_until_it_adopts_the_backup(tmp_path
         assert "backup adopt" in run(*back_up, status=1)
         assert set(backup.rglob("*")) == files
         assert len(run_json("backup", "adopt", backup, "--cluster", nodes.addresses, "--yes")["adopted"]) == 2
-        assert not any(each.held_jobs for each in hosting.catalog.list().databases)
+        assert not any(each.delayed_jobs for each in hosting.catalog.list().databases)
         assert run_json(*back_up)["databases"]["shop"]["transactions"] == 1
         files = set(backup.rglob("*"))
         assert not run_json("backup", "adopt", backup, "--cluster", nodes.addresses, "--yes")["adopted"]

@@ -195,7 +195,7 @@ def test_a_switchover_moves_the_report(hosting: Hosting, tmp_path: Path) -> None
 def test_a_report_is_no_backup_in_the_metrics(hosting: Hosting) -> None:
     assert not back_up(hosting, "junk", HOURLY)
     sample = hosting.nodes.nodes[1]._storage.services[0].sample()
-    assert (len(sample.subscriptions), len(sample.held_jobs)) == (0, 1)
+    assert (len(sample.subscriptions), len(sample.delayed_jobs)) == (0, 1)
 
 
 def test_a_refusal_for_one_database_is_reported(hosting: Hosting) -> None:

@@ -103,7 +103,7 @@ def test_a_refused_run_is_reported_until_a_run_succeeds(
         patch.setattr(source_site, check, lambda *_, **__: result)  # a mock of a check that has its own tests
         with pytest.raises(BackupError):
             back_up(nodes, tmp_path / "backup")
-    (held,) = Catalog(nodes.addresses).list().databases[0].held_jobs
+    (held,) = Catalog(nodes.addresses).list().databases[0].delayed_jobs
     assert (held.job, held.cause) == ("backup", cause)
     back_up(nodes, tmp_path / "backup")
-    assert not Catalog(nodes.addresses).list().databases[0].held_jobs
+    assert not Catalog(nodes.addresses).list().databases[0].delayed_jobs

@@ -32,7 +32,7 @@ def frame(
         reply.peers.add(node_id=2, address="10.0.0.2:7441", connected=leads)
         reply.activity.now = 1_800_000_000
         reply.activity.commits[:] = [0, 5, 10]
-        reply.activity.happenings.add(at=1_799_999_995, kind="leader", text="[red]node 1 leads[/]")
+        reply.activity.events.add(at=1_799_999_995, kind="leader", text="[red]node 1 leads[/]")
         first = NodeStatus("10.0.0.1:7441", reply)
         statuses = [first, NodeStatus("10.0.0.2:7441", None, "UNAVAILABLE: refused", node_id=2, has_exited=True)]
         return [each for each in statuses if addresses is None or each.address in addresses]
