@@ -1,4 +1,4 @@
-"""What is known about the classes that take part in a commit. A subclass inherits none of these facts."""
+"""What is known about the classes that take part in a commit. A subclass inherits none of these traits."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import enum
 from typing import Any
 
 
-class Fact(enum.Enum):
+class ClassTrait(enum.Enum):
     HOLDS_NO_LOCK = "a data manager that holds no lock between `tpc_begin` and `tpc_finish`"
     FINISHES_WITHOUT_EFFECT = "a data manager whose `tpc_finish` has no effect outside the transaction"
     CANNOT_FAIL_VOTE = "a data manager whose `tpc_vote` never raises"
@@ -15,19 +15,19 @@ class Fact(enum.Enum):
 
 
 #: By module and class name. Mail can fail its vote, in which it connects to its server.
-_FACTS: dict[tuple[str, str], tuple[Fact, ...]] = {
+_TRAITS: dict[tuple[str, str], tuple[ClassTrait, ...]] = {
     ("Products.CMFCore.indexing", "QueueTM"): (
-        Fact.HOLDS_NO_LOCK,
-        Fact.FINISHES_WITHOUT_EFFECT,
-        Fact.CANNOT_FAIL_VOTE,
+        ClassTrait.HOLDS_NO_LOCK,
+        ClassTrait.FINISHES_WITHOUT_EFFECT,
+        ClassTrait.CANNOT_FAIL_VOTE,
     ),
-    ("repoze.sendmail.delivery", "MailDataManager"): (Fact.HOLDS_NO_LOCK,),
-    ("zope.sendmail.delivery", "MailDataManager"): (Fact.HOLDS_NO_LOCK,),
-    ("raftstorage.client.storage.guards", "_LaterChangeVeto"): (Fact.FINISHES_WITHOUT_EFFECT,),
-    ("ZODB.mvccadapter", "MVCCAdapter"): (Fact.SEPARATES_CONNECTIONS,),
-    ("raftstorage.client.objects.mvcc", "SnapshotManager"): (Fact.SEPARATES_CONNECTIONS,),
-    ("zc.zlibstorage", "ZlibStorage"): (Fact.ONLY_TRANSFORMS_RECORDS,),
-    ("ZODB.tests.hexstorage", "HexStorage"): (Fact.ONLY_TRANSFORMS_RECORDS,),
+    ("repoze.sendmail.delivery", "MailDataManager"): (ClassTrait.HOLDS_NO_LOCK,),
+    ("zope.sendmail.delivery", "MailDataManager"): (ClassTrait.HOLDS_NO_LOCK,),
+    ("raftstorage.client.storage.guards", "_LaterChangeVeto"): (ClassTrait.FINISHES_WITHOUT_EFFECT,),
+    ("ZODB.mvccadapter", "MVCCAdapter"): (ClassTrait.SEPARATES_CONNECTIONS,),
+    ("raftstorage.client.objects.mvcc", "SnapshotManager"): (ClassTrait.SEPARATES_CONNECTIONS,),
+    ("zc.zlibstorage", "ZlibStorage"): (ClassTrait.ONLY_TRANSFORMS_RECORDS,),
+    ("ZODB.tests.hexstorage", "HexStorage"): (ClassTrait.ONLY_TRANSFORMS_RECORDS,),
 }
 
 
@@ -36,8 +36,8 @@ def name_class(instance: object) -> tuple[str, str]:
     return type(instance).__module__, type(instance).__qualname__
 
 
-def has_fact(instance: object, fact: Fact) -> bool:
-    return fact in _FACTS.get(name_class(instance), ())
+def has_trait(instance: object, trait: ClassTrait) -> bool:
+    return trait in _TRAITS.get(name_class(instance), ())
 
 
 def find_own_storage(adapter: Any) -> Any:

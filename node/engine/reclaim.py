@@ -11,8 +11,8 @@ from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
 from raftstorage.node.engine.blob_data.linked_files import LinkedFiles
-from raftstorage.node.engine.counters import CHECKED_FILES, WASTED_BYTES
 from raftstorage.node.engine.engine import Engine
+from raftstorage.node.engine.reclaim_counters import CHECKED_FILES, WASTED_BYTES
 from raftstorage.node.engine.schema import seal, unseal
 from raftstorage.node.engine.state import SharedState
 from raftstorage.node.engine.store.kv import Change, scan_prefix

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import re
 
-from raftstorage.proto.counters import read_counter, write_counter
+from raftstorage.proto.counter_records import read_counter, write_counter
 
 _COUNTER = re.compile(rb"#-?[0-9]+")
 _HEAD = b"\x80\x03N.\x80\x03(B"

@@ -18,7 +18,7 @@ from raftstorage.client.zodb import POSException
 from raftstorage.client.zodb.wrapping import is_original_method
 from raftstorage.proto import MAX_PART_BYTES, MAX_PART_OBJECTS
 from raftstorage.proto import storage_pb2 as pb
-from raftstorage.proto.counters import COUNTER_PREFIX, MAX_COUNTERS
+from raftstorage.proto.counter_records import COUNTER_PREFIX, MAX_COUNTERS
 from raftstorage.proto.tids import Z64
 
 #: A transaction that exceeds either limit spools its records to a temporary file.

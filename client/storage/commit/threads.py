@@ -22,7 +22,7 @@ from typing import Any
 
 from raftstorage.client.storage.commit.changes import Changes
 from raftstorage.client.storage.commit.commit_queue import CommitQueue, Purpose
-from raftstorage.client.zodb.known_classes import Fact, has_fact, name_class
+from raftstorage.client.zodb.known_classes import ClassTrait, has_trait, name_class
 from raftstorage.proto import BLOB_CHUNK_BYTES
 from raftstorage.proto.records import MAX_WRAPPER_LAYERS
 from raftstorage.proto.tids import Z64
@@ -41,9 +41,9 @@ def allows_parallel_commits(storage: object, registered: Any) -> bool:
     if name_class(storage) != _CLIENT_STORAGE:
         return False
     for _ in range(MAX_WRAPPER_LAYERS):
-        if has_fact(registered, Fact.SEPARATES_CONNECTIONS):  # a closed adapter has no storage
+        if has_trait(registered, ClassTrait.SEPARATES_CONNECTIONS):  # a closed adapter has no storage
             return vars(registered).get("_storage") is storage  # otherwise a wrapper has passed the call on
-        if not has_fact(registered, Fact.ONLY_TRANSFORMS_RECORDS) or registered.base is not storage:
+        if not has_trait(registered, ClassTrait.ONLY_TRANSFORMS_RECORDS) or registered.base is not storage:
             return False
         storage = registered
         registered = vars(registered).get("db")

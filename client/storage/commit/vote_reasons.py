@@ -9,7 +9,7 @@ import enum
 
 from raftstorage.client.storage.commit.owner import DatabaseCommit
 from raftstorage.client.zodb.commit_steps import has_original_steps
-from raftstorage.client.zodb.known_classes import Fact, has_fact
+from raftstorage.client.zodb.known_classes import ClassTrait, has_trait
 from raftstorage.proto import MAX_PART_BYTES
 from transaction import Transaction
 from ZODB.Connection import Connection
@@ -67,7 +67,7 @@ def find_vote_reason(
     for each in commit.owner.resources:
         if each is connection:
             continue
-        if not has_fact(each, Fact.CANNOT_FAIL_VOTE) or each.sortKey() <= connection.sortKey():
+        if not has_trait(each, ClassTrait.CANNOT_FAIL_VOTE) or each.sortKey() <= connection.sortKey():
             return VoteReason.OTHER_RESOURCE
     adapter = connection._normal_storage
     if not has_original_steps(transaction, connection, adapter, adapter._storage):

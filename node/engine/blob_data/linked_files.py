@@ -13,7 +13,7 @@ from pathlib import Path
 
 import google_crc32c
 from raftstorage.node.engine.catalog import Catalog
-from raftstorage.node.engine.counters import CHECKED_FILES
+from raftstorage.node.engine.reclaim_counters import CHECKED_FILES
 from raftstorage.node.engine.schema import LINKED_CHUNKS_FORMAT, FileExtent, read_file_extent, seal
 from raftstorage.node.engine.state import SharedState
 from raftstorage.node.engine.store.blob_files import BlobFiles, LogSegment, LogSegments

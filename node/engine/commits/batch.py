@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from raftstorage.node.engine.counters import WASTED_BYTES
+from raftstorage.node.engine.reclaim_counters import WASTED_BYTES
 from raftstorage.node.engine.state import EngineState, SharedState
 from raftstorage.node.engine.store.kv import Change
 

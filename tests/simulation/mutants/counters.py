@@ -7,8 +7,8 @@ from unittest import mock
 
 from raftstorage.client.routing.leader import _LeaderCall
 from raftstorage.node.service.writes import handlers
-from raftstorage.node.transactions import coordinator, counters
-from raftstorage.node.transactions.counters import CounterMerger
+from raftstorage.node.transactions import coordinator, counter_merging
+from raftstorage.node.transactions.counter_merging import CounterMerger
 
 
 def votes_although_the_commit_may_arrive() -> AbstractContextManager[object]:
@@ -22,14 +22,14 @@ def reports_a_counters_conflict_without_a_fence() -> AbstractContextManager[obje
 def reports_a_failed_merge_as_a_conflict() -> AbstractContextManager[object]:
     def report(txn, outcome, event):
         if not outcome.conflicts:
-            counters.report_counters(txn, outcome, event)
+            counter_merging.report_counters(txn, outcome, event)
 
     return mock.patch.object(coordinator, "report_counters", report)
 
 
 def lets_any_leader_merge_counters() -> AbstractContextManager[object]:
     def take(transaction, host_cluster_id, term):
-        return counters.take_counters(transaction, host_cluster_id, transaction.counters.term)
+        return counter_merging.take_counters(transaction, host_cluster_id, transaction.counters.term)
 
     return mock.patch.object(handlers, "take_counters", take)
 

@@ -2,7 +2,7 @@
 
 from raftstorage.node.transactions.pending import PendingTransaction
 from raftstorage.proto import storage_pb2 as pb
-from raftstorage.proto.counters import read_counter, write_counter
+from raftstorage.proto.counter_records import read_counter, write_counter
 from raftstorage.proto.tids import MAX_TID, Z64
 
 from tests.unit.node.transactions.harness import NOW, CoordinatorNode, oid

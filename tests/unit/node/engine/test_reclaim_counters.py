@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 from raftstorage.node.engine import reclaim
 from raftstorage.node.engine.blob_data.linked_files import LinkedFiles
-from raftstorage.node.engine.counters import CHECKED_FILES
+from raftstorage.node.engine.reclaim_counters import CHECKED_FILES
 from raftstorage.node.engine.store.blob_files import LinkedBlobFiles
 from raftstorage.proto import storage_pb2 as pb
 

@@ -24,7 +24,7 @@ from raftstorage.node.engine.types import ApplyResult, Conflict, EngineError
 from raftstorage.node.transactions.errors import busy, is_permanent, not_leader
 from raftstorage.node.transactions.pending import PendingTransaction
 from raftstorage.proto import storage_pb2 as pb
-from raftstorage.proto.counters import MAX_COUNTERS, read_counter, write_counter
+from raftstorage.proto.counter_records import MAX_COUNTERS, read_counter, write_counter
 from raftstorage.proto.tids import Z64, next_tid
 
 
