@@ -13,7 +13,7 @@ class PeersStub:
     Each side first sends a PeerHello in a batch of its own. A side that rejects the hello closes the stream with
     UNIMPLEMENTED (no common protocol version) or FAILED_PRECONDITION (wrong cluster, wrong node, an unexpected data
     directory, or a clone of the directory). The trailing metadata "raftstorage-refusal" gives the cause: "hello",
-    "version", "cluster", "history", "node", "instance" or "copy".
+    "version", "cluster", "history", "node", "instance" or "copy". "history" means another timeline.
     """
 
     def __init__(self, channel):
@@ -41,7 +41,7 @@ class PeersServicer:
     Each side first sends a PeerHello in a batch of its own. A side that rejects the hello closes the stream with
     UNIMPLEMENTED (no common protocol version) or FAILED_PRECONDITION (wrong cluster, wrong node, an unexpected data
     directory, or a clone of the directory). The trailing metadata "raftstorage-refusal" gives the cause: "hello",
-    "version", "cluster", "history", "node", "instance" or "copy".
+    "version", "cluster", "history", "node", "instance" or "copy". "history" means another timeline.
     """
 
     def Exchange(self, request_iterator, context):
@@ -85,7 +85,7 @@ class Peers:
     Each side first sends a PeerHello in a batch of its own. A side that rejects the hello closes the stream with
     UNIMPLEMENTED (no common protocol version) or FAILED_PRECONDITION (wrong cluster, wrong node, an unexpected data
     directory, or a clone of the directory). The trailing metadata "raftstorage-refusal" gives the cause: "hello",
-    "version", "cluster", "history", "node", "instance" or "copy".
+    "version", "cluster", "history", "node", "instance" or "copy". "history" means another timeline.
     """
 
     @staticmethod
