@@ -1,7 +1,7 @@
 """Regenerate the committed protobuf code: `python -m raftstorage.proto.generate [--check | --freeze]`.
 
 `--check` changes nothing, and exits with status 1 if a committed file is stale. `--freeze` also rewrites the
-frozen descriptor; use it only after adding fields.
+frozen descriptor; use it only after adding or renaming fields.
 """
 
 from __future__ import annotations
