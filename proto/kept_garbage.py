@@ -19,7 +19,7 @@ class KeepReason(enum.Enum):
     MULTI_DATABASE = "the application opens several databases, which may refer to them"
     OTHER_DATABASES = "another database has data, and may refer to them"
     SCOPED_ROLE = "this role cannot see whether other databases refer to them"
-    NOT_CHOSEN = "the cluster has several databases, and pack-collect does not name this one"
+    NOT_CHOSEN = "the cluster has several databases, and pack-collect does not name this database"
     UNFINISHED_COPY = "an import or restore had not finished, and may refer to any object"
     UNREADABLE = "the references in some records cannot be read"
     FOREIGN_REFERENCES = "other databases refer to their oids, or to oids that lead to them"

@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     import sqlite3
 
 SCAN_PHASE, COPY_PHASE = "finding blobs", "rewriting blob files"
-#: Limits on the rows that one step of a scan reads. It holds the GIL for about a millisecond.
+#: Limits on the rows that a scan reads per step. A step holds the GIL for about a millisecond.
 ROWS_PER_STEP, BYTES_PER_STEP = 200, 256 << 10
 _READ_BYTES = 1 << 20
 _SLOT_BYTES = 2

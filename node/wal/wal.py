@@ -250,7 +250,7 @@ class Wal:
 
     @property
     def next_segment_bytes(self) -> int:
-        """The space that a new segment takes at once, unless its first write needs more."""
+        """The space that a new segment takes immediately, unless its first write needs more."""
         return min(self._segment_bytes, SEGMENT_GROWTH * self._current.size)
 
     def bytes_on_disk(self) -> int:

@@ -180,7 +180,7 @@ class _Run:
         return self._result
 
     async def _begin(self, access: Access | None, resources: AsyncExitStack) -> None:
-        """Hold all members in the order of their ids, so that one of two simultaneous runs gets them all."""
+        """Hold all members in the order of their ids, so that either of two simultaneous runs gets them all."""
         await asyncio.gather(*(node.attempt(node.connect(access, resources)) for node in self._nodes))
         reached = [node for node in self._nodes if not node.result.error]
         if reached:  # The barrier of each hold then ensures that every node has these transactions.
