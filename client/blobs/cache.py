@@ -416,7 +416,7 @@ def _check_rename_support(staging: StagingDirectory, base: Path) -> None:
 def _check_cluster_marker(
     base: Path, database_id: str, timelines: Collection[str], staging: StagingDirectory, syncs: bool
 ) -> None:
-    """Record the cluster id in a new directory, or raise WrongCluster if the directory is another cluster's.
+    """Record the database id in a new directory, or raise WrongCluster if the directory is another database's.
 
     Another cluster's directory is accepted if its timeline is in `timelines`, because that cluster is then another
     site of the same database.

@@ -1,7 +1,7 @@
 """Detects a stale copy of a data directory, such as a cloned machine or a restored backup.
 
 A stale copy is dangerous because it lacks the votes and acknowledgements that the original has given since. Each
-time a node starts, it therefore appends a random start token to the file `record` before it connects to any peer.
+time a node starts, it therefore appends a random start token to the file `starts` before it connects to any peer.
 The node sends its tokens (`RestartRecord.tokens`) in every handshake, and each peer remembers the latest one. A
 directory that lacks the remembered token is a copy, and is refused.
 

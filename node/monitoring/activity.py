@@ -203,7 +203,7 @@ class ActivityRecorder:
         if change.leader:
             self._leaderless_since = None
             text = f"node {change.leader} leads, term {change.term}"
-            newest = next((told.text for told in reversed(self._events) if told.kind == "leader"), "")
+            newest = next((each.text for each in reversed(self._events) if each.kind == "leader"), "")
             if newest != text:  # a change of this node's role alone repeats the same leader and term
                 self._record_event("leader", text, change.term)
         elif self._leaderless_since is None:

@@ -77,9 +77,8 @@ def offload_status(databases: Databases, reader: BlobStoreReader) -> OffloadStat
     state = databases.default.offloading.cluster_state
     if not (reader.location or state.epoch):
         return None
-    parts = [
-        engine.offloading for engine in list(databases.engines.values())
-    ]  # a scrape calls this in another thread
+    engines = list(databases.engines.values())  # a scrape calls this in another thread
+    parts = [engine.offloading for engine in engines]
     return OffloadStatus(
         location=reader.location,
         blobs=sum(offloading.blobs for offloading in parts),

@@ -16,7 +16,7 @@ from raftstorage.proto.settings.upkeep import BACKUP, IDLE_STATE, OFFLOAD, PACK,
 from raftstorage.proto.tids import next_tid, tid_to_seconds
 
 
-def find_held_jobs(
+def find_delayed_jobs(
     driver: DatabaseDriver, packing: pb.PackState, trusted_lag: float, caller: Caller
 ) -> Iterator[DelayedJob]:
     """Yield the jobs that are held back. `trusted_lag` is how far the trusted time is behind the clock."""

@@ -26,11 +26,8 @@ def replicated_commit(
     tid: int, *oids: int, replication_id: bytes = FOLLOWING, has_original_id: bool = False
 ) -> bytes:
     transaction = change(*oids)
-    transaction.tid, transaction.replication_id, transaction.has_original_id = (
-        p64(tid),
-        replication_id,
-        has_original_id,
-    )
+    transaction.tid = p64(tid)
+    transaction.replication_id, transaction.has_original_id = replication_id, has_original_id
     (command,) = in_fragments(p64(tid) * 2, tid, transaction)
     return command
 
@@ -45,7 +42,9 @@ def pack(
 TAKEOVER = b"t" * 16
 
 
-def stop(engine: StoreEngine, takeover: bytes = TAKEOVER, site: str = "new:1", common: bytes = b"") -> ApplyResult:
+def send_fence(
+    engine: StoreEngine, takeover: bytes = TAKEOVER, site: str = "new:1", common: bytes = b""
+) -> ApplyResult:
     return set_site_role(engine, fence=pb.Fence(takeover_id=takeover, site=site, common_tid=common))
 
 

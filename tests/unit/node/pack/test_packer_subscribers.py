@@ -10,7 +10,7 @@ from raftstorage.proto import storage_pb2 as pb
 
 from tests.support.engine_commands import p64
 from tests.unit.node.engine.catalog_commands import LEVEL
-from tests.unit.node.engine.site_commands import stop
+from tests.unit.node.engine.site_commands import send_fence
 from tests.unit.node.pack.harness import ONE, TWO, PackerNode, leading
 
 
@@ -143,7 +143,7 @@ def test_fenced_site_neither_resumes_nor_starts_a_pack(node: PackerNode) -> None
     node.pack()
     node.finish()
     node.subscribe("nightly", node.engine.last_tid)
-    assert not stop(node.engine).rejection
+    assert not send_fence(node.engine).rejection
     node.packer.resume_deferred_pack()
     assert node.log == []
     node.replies.clear()

@@ -54,13 +54,14 @@ def test_a_verification_is_late_until_the_next_one_has_run(mocks: Mocks) -> None
 
 
 @pytest.mark.parametrize(
-    ("uptime_days", "tried_days_ago", "is_late"), [(7, None, False), (9, None, True), (30, 7, False), (0, 9, True)]
+    ("uptime_days", "tested_days_ago", "is_late"),
+    [(7, None, False), (9, None, True), (30, 7, False), (0, 9, True)],
 )
 def test_when_a_test_restore_is_late(
-    mocks: Mocks, uptime_days: int, tried_days_ago: int | None, is_late: bool
+    mocks: Mocks, uptime_days: int, tested_days_ago: int | None, is_late: bool
 ) -> None:
     mocks.now += uptime_days * DAY
-    mocks.backup.tested_at = 0 if tried_days_ago is None else (mocks.now - tried_days_ago * DAY) * 1000
+    mocks.backup.tested_at = 0 if tested_days_ago is None else (mocks.now - tested_days_ago * DAY) * 1000
     assert mocks.monitor.is_failing("backup-try") == is_late
 
 

@@ -20,17 +20,19 @@ def commit(extra):
     return pb.Command(commit={"transaction_id": bytes(16), "tid": p64(5), "transaction": body}).SerializeToString()
 
 
-def stand(request):
+def site_command(request):
     return field(pb.Command.SITE_FIELD_NUMBER, field(pb.SiteCommand.REQUEST_FIELD_NUMBER, request))
 
 
 def fence(extra):
-    return stand(pb.SiteRequest(fence={"takeover_id": bytes(16), "site": "there:1"}).SerializeToString() + extra)
+    return site_command(
+        pb.SiteRequest(fence={"takeover_id": bytes(16), "site": "there:1"}).SerializeToString() + extra
+    )
 
 
 def follow(extra):
     request = pb.Follow(replication_id=bytes(16), site="there:1").SerializeToString() + extra
-    return stand(field(pb.SiteRequest.FOLLOW_FIELD_NUMBER, request))
+    return site_command(field(pb.SiteRequest.FOLLOW_FIELD_NUMBER, request))
 
 
 def apply(command):
