@@ -12,6 +12,7 @@ import random
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import Any
+from unittest import mock
 
 from raftstorage.client.errors import ClusterError
 from raftstorage.node.datadir.disk_space import SpaceLevel
@@ -278,8 +279,9 @@ def _query_status(node: SimNode) -> NodeStatus:
         StatusRequest(), None
     )
     try:
-        call.send(None)
-        call.send(None)  # a node with delayed entries yields once, and is asked before it has applied them
+        # The query runs outside the node's loop, so it cannot wait for the delayed entries.
+        with mock.patch.object(node.driver, "apply_delayed_entries", mock.AsyncMock()):
+            call.send(None)
     except StopIteration as done:
         reply: StatusReply = done.value
         return NodeStatus(node.address, reply)

@@ -68,7 +68,7 @@ def load(site):
 
 def show_status(site):
     with ClusterPoller(site.address) as poller:
-        replies = [each.reply for each in poller.poll(30)]
+        replies = [each.reply for each in poller.poll(30) if each.address == site.address]
     return {each.last_tid for each in replies} == {site.tid}
 
 
@@ -98,6 +98,7 @@ def lose_the_leader(site):
 def site(tmp_path, monkeypatch):
     monkeypatch.setattr(apply_batching, "BATCH_SECONDS", 3600.0)
     monkeypatch.setattr(invalidations, "BATCH_SECONDS", 3600.0)
+    monkeypatch.setattr(driver, "MAX_BATCH_WAIT_SECONDS", 30.0)
     monkeypatch.setattr(invalidations, "IDLE_AFTER_MESSAGES", 2)
     with ExitStack() as stack:
         yield Site(stack, stack.enter_context(start_nodes(tmp_path, 3)))
@@ -119,7 +120,6 @@ def test_whoever_needs_the_delayed_entries_gets_them(site):
 
 
 def test_a_catch_up_waits_for_a_batch_that_takes_several_time_slices(site, monkeypatch):
-    monkeypatch.setattr(driver, "MAX_BATCH_WAIT_SECONDS", 30.0)
     site.commit_until_delayed()
     for _ in range(5):
         site.commit()
@@ -127,7 +127,8 @@ def test_a_catch_up_waits_for_a_batch_that_takes_several_time_slices(site, monke
     assert catch_up(site)
 
 
-def test_a_catch_up_is_answered_although_the_batch_cannot_be_applied(site):
+def test_a_catch_up_is_answered_although_the_batch_cannot_be_applied(site, monkeypatch):
+    monkeypatch.setattr(driver, "MAX_BATCH_WAIT_SECONDS", 0.01)
     site.commit_until_delayed()
     pause = site.follower.pause_applying()
     site.nodes.call(pause.__enter__)
