@@ -21,7 +21,7 @@ MAX_DELAYED_ENTRIES = 32
 class ApplyBatching:
     """Decides whether the core's next output omits the committed entries. Use it from the event loop.
 
-    The first entries after a pause are applied at once, and start an interval. `schedule_output` is called if
+    The first entries after a pause are applied immediately, and start an interval. `schedule_output` is called if
     entries are waiting when the interval ends.
 
     Attributes:

@@ -61,7 +61,7 @@ class DeliveryMonitor:
     def should_delay(self, applied_index: int) -> bool:
         is_delayed = self._should_delay(applied_index)
         if is_delayed and not self._notified.issuperset(self._log._sessions):
-            self._report("delays applying, although a client expects its invalidations at once")
+            self._report("delays applying, although a client expects its invalidations immediately")
         return is_delayed
 
     def publish(self, *, is_delayed: bool) -> None:

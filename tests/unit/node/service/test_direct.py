@@ -117,7 +117,7 @@ def test_no_invalidation_is_sent_between_the_commits_of_a_clients_threads(monkey
     test()
 
 
-@pytest.mark.parametrize(("loads_per_commit", "stays_active"), [(0.25, False), (2, True)])
+@pytest.mark.parametrize(("loads_per_commit", "stays_active"), [(0.06, False), (0.5, True)])
 def test_only_frequent_loads_keep_a_client_active(
     loads_per_commit: float, stays_active: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -22,7 +22,7 @@ pytestmark = pytest.mark.integration
 
 
 class Site:
-    """Three nodes and a writer. A follower's interval never ends by itself."""
+    """Three nodes and a writer. A follower's interval never expires."""
 
     def __init__(self, stack, nodes):
         self.stack = stack
