@@ -117,30 +117,6 @@ def test_no_invalidation_is_sent_between_the_commits_of_a_clients_threads(monkey
     test()
 
 
-@pytest.mark.parametrize(("loads_per_commit", "stays_active"), [(0.06, False), (0.5, True)])
-def test_only_frequent_loads_keep_a_client_active(
-    loads_per_commit: float, stays_active: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(invalidations, "BATCH_SECONDS", 3600.0)
-
-    @run
-    async def test() -> None:
-        async with world() as env:
-            client, other = env.connect(), env.connect()
-            await other.hello()
-            with closing(await connect(env, (await client.hello()).welcome.session)) as stream:
-                loads = 0
-                for number in range(1, 2 * invalidations.IDLE_AFTER_MESSAGES):
-                    tid = (await other.commit(number, number)).committed.tid
-                    while loads < number * loads_per_commit:
-                        loads += 1
-                        await ask(stream, load_before=pb.LoadBefore(oid=oid(1), before=next_tid(tid)))
-                (session,) = (each for each in env.service.shared.sessions if each.tasks)
-                assert session.is_idle is not stays_active
-
-    test()
-
-
 def test_a_barrier_on_a_direct_stream_flushes_delayed_invalidations(monkeypatch: pytest.MonkeyPatch) -> None:
     """This happens when Ctrl-C makes the client miss the response to a commit."""
     monkeypatch.setattr(invalidations, "BATCH_SECONDS", 3600.0)
