@@ -151,7 +151,7 @@ class _Node:
         try:
             await call
         except grpc.aio.AioRpcError as error:
-            self.result.error = _explain_failure(error, self.result.address)
+            self.result.error = _explain_failure(error, self.result.address, is_member=self.member is not None)
             self.result.is_erased = False
             return False
         return True
@@ -257,7 +257,7 @@ class _Run:
         result.kept_garbage = dict(sorted(each for report in reports for each in report.kept_garbage.items()))
 
 
-def _explain_failure(error: grpc.aio.AioRpcError, address: str) -> str:
+def _explain_failure(error: grpc.aio.AioRpcError, address: str, *, is_member: bool) -> str:
     code, reason = error.code(), error_status(error, address).error
     if code is grpc.StatusCode.ABORTED:
         return OTHER_RUN
@@ -267,6 +267,8 @@ def _explain_failure(error: grpc.aio.AioRpcError, address: str) -> str:
         return str(error.details())
     if code in ACCESS_DENIED_CODES:
         return f"it has refused this caller ({reason}). Use the role operator"
+    if not is_member:
+        return f"the database was closed during the run ({reason}). Erase again"
     return f"it is down or cut off ({reason}). Start it, or remove it from the cluster, and erase again"
 
 

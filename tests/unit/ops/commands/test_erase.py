@@ -239,7 +239,8 @@ def test_a_fault_of_the_rewriting_reaches_no_second_node(nodes, packed, monkeypa
     damage = lose_packed_record if fault == "record" else lambda parts: damage_live_chunk(parts.directory, packed)
     after_rewriting(monkeypatch, damage)
     leader = nodes.wait_for_leader()
-    assert len(list_errors(erase(nodes.addresses, status=1))) == 1
+    (error,) = list_errors(erase(nodes.addresses, status=1))
+    assert ("differs" if fault == "record" else "corrupt") in error
     assert len(list_untouched_nodes(nodes)) == 2
     assert leader in list_untouched_nodes(nodes)
 
