@@ -79,7 +79,7 @@ def test_only_a_proven_difference_is_reported(case):
     assert all(f"({sides})" in each.text for each in diagnose(statuses))
 
 
-@pytest.mark.parametrize("field", ["cluster_id", "history"])
+@pytest.mark.parametrize("field", ["cluster_id", "timeline_id"])
 def test_other_clusters_and_timelines_are_not_compared(field):
     statuses = cluster("A0 A0 B0")
     setattr(statuses[2].reply, field, "other")
