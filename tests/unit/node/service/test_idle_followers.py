@@ -44,10 +44,13 @@ class Site:
         return self.nodes.call(lambda: self.follower.engine.last_tid >= self.tid)
 
     def commit_until_delayed(self):
-        """Each transaction also sends a barrier, of which a follower is a witness."""
-        wait_for(lambda: self.commit() or self.follower.apply_batching.has_delayed_entries, "a delay", interval=0)
-        self.commit()
-        assert not self.has_applied()
+        """Each transaction sends a barrier to a witness. A barrier that falls back to a follower ends a delay."""
+
+        def is_delayed():
+            self.commit()
+            return self.follower.apply_batching.has_delayed_entries and not self.has_applied()
+
+        wait_for(is_delayed, "a delay", interval=0)
 
     def ask(self, kind, request):
         return self.cluster.post(self.address, Call(kind, request)).wait(30)
@@ -101,7 +104,7 @@ def site(tmp_path, monkeypatch):
     monkeypatch.setattr(driver, "MAX_BATCH_WAIT_SECONDS", 30.0)
     monkeypatch.setattr(invalidations, "IDLE_AFTER_MESSAGES", 2)
     with ExitStack() as stack:
-        yield Site(stack, stack.enter_context(start_nodes(tmp_path, 3)))
+        yield Site(stack, stack.enter_context(start_nodes(tmp_path, 3, election_ticks=500)))
 
 
 def test_whoever_needs_the_delayed_entries_gets_them(site):
@@ -133,6 +136,7 @@ def test_a_catch_up_is_answered_although_the_batch_cannot_be_applied(site, monke
     pause = site.follower.pause_applying()
     site.nodes.call(pause.__enter__)
     try:
+        site.commit()
         point = site.ask("read_barrier", pb.ReadBarrier(local=True)).read_point
     finally:
         site.nodes.call(lambda: pause.__exit__(None, None, None))
