@@ -5,6 +5,7 @@ in their new folder, so it does not depend on why an item is visible.
 """
 
 import functools
+from collections import Counter
 from collections.abc import Iterable, Iterator
 from typing import Any
 
@@ -13,6 +14,7 @@ from Acquisition import aq_chain, aq_parent
 from DateTime import DateTime
 from Products.DCWorkflow.utils import modifyRolesForGroup, modifyRolesForPermission
 from raftstorage.ops.plone.content import get_path
+from raftstorage.proto.util.text import format_count
 from zope.component import hooks
 
 
@@ -82,15 +84,24 @@ def describe_public(items: Iterable[Any], formerly_private: set[str]) -> Iterato
 
 
 def describe_local_roles(site: Any, items: Iterable[Any]) -> Iterator[str]:
-    """Yield a line for each user or group that has local roles on an item."""
+    """Yield a line for each user or group that has local roles on an item.
+
+    Every item has an owner, so the items on which a user has only that role share one line, after all others.
+    """
     user_folders = [each.acl_users for each in aq_chain(site) if hasattr(each, "acl_users")]
 
     @functools.cache
-    def is_known(name: str) -> bool:
+    def describe_holder(name: str) -> str:
         is_user = any(each.getUserById(name) is not None for each in user_folders)
-        return is_user or site.acl_users.getGroupById(name) is not None
+        is_known = is_user or site.acl_users.getGroupById(name) is not None
+        return name if is_known else f"{name} (no such user or group was found)"
 
+    owned_items: Counter[str] = Counter()
     for item in items:
         for name, roles in item.get_local_roles():
-            remark = "" if is_known(name) else " (no such user or group was found)"
-            yield f"{get_path(item)}: {', '.join(sorted(roles))} for {name}{remark}"
+            if set(roles) == {"Owner"}:
+                owned_items[name] += 1
+            else:
+                yield f"{get_path(item)}: {', '.join(sorted(roles))} for {describe_holder(name)}"
+    for name, count in owned_items.most_common():
+        yield f"{format_count(count, 'item')}: Owner for {describe_holder(name)}"

@@ -198,8 +198,17 @@ def check_access_remarks(app: Any, folder: Any) -> None:
     api.user.delete("eve")
     output = preview_and_commit(app, f"{path}/page")
     assert read_section(output, PUBLIC) == [f"{path}/page (its folder is NOT public)"], output
-    roles = ("Reader for Reviewers", "Owner for admin", "Editor for eve (no such user or group was found)")
-    assert read_section(output, ROLES) == [f"{path}/page: {each}" for each in roles], output
+    roles = ("Reader for Reviewers", "Editor for eve (no such user or group was found)")
+    grants = [f"{path}/page: {each}" for each in roles]
+    assert read_section(output, ROLES) == [*grants, "1 item: Owner for admin"], output
+
+    archive = add(folder, "Folder", "archive")
+    for name in "one", "two", "shared":
+        add(archive, "Document", name)
+    archive["shared"].manage_addLocalRoles("admin", ["Editor"])
+    remove(archive)
+    lines = [f"{path}/archive/shared: Editor, Owner for admin", "3 items: Owner for admin"]
+    assert read_section(run_undelete(app, f"{path}/archive"), ROLES) == lines
 
     remove(add(folder, "File", "file", file=NamedBlobFile(b"secret", filename="a.txt")))
     assert read_section(run_undelete(app, f"{path}/file"), PUBLIC) == []
