@@ -16,7 +16,7 @@ LOADS = 1000
 READER = f"""
 import sys
 from raftstorage.client import ClientStorage
-storage = ClientStorage(sys.argv[1], tls="certs/plone", read_only=True, cache_size=0)
+storage = ClientStorage(sys.argv[1], tls="certs/alice", read_only=True, cache_size=0)
 for _ in range({LOADS}):
     storage.load(bytes(8))
 storage.close()

@@ -12,12 +12,13 @@ from typing import TYPE_CHECKING, Any
 import pytest
 import ZODB
 from persistent.mapping import PersistentMapping
+from prometheus_client.parser import text_string_to_metric_families
 from ZODB.blob import Blob
 
 from tests.campaigns.systemd import failover, procedures, replica
 from tests.campaigns.systemd.local import SFTP_SERVER, LocalMachines, ZodbSite
 from tests.campaigns.systemd.machines import ALL_NODES, REPLICA
-from tests.campaigns.systemd.manual import MOVING, OPERATIONS, PRODUCTION
+from tests.campaigns.systemd.manual import HOSTING, MOVING, OPERATIONS, PRODUCTION
 from tests.support.commands import install_forking_command
 from tests.support.manual import read_blocks, read_page
 
@@ -59,9 +60,43 @@ def rehearse_with_mounted_databases(machines: LocalMachines) -> None:
     ZODB.DB(str(machines.directory / "old.fs")).close()
     machines.run_as_admin(f"{issue}; raftstorage database create {' '.join(names)} --cluster $nodes")
     for name in names:
-        machines.run_as_admin(f"raftstorage import old.fs --cluster $nodes/{name} --tls certs/plone")
+        machines.run_as_admin(f"raftstorage import old.fs --cluster $nodes/{name} --tls certs/site")
 
 
+def move_in_beside_a_backup(machines: LocalMachines) -> None:
+    site = ZodbSite(machines)
+    site.upload()
+    procedures.create_database(site)
+    procedures.rehearse_move(site)
+    procedures.move_in(site)
+    machines.run_as_admin("wait_until_healthy")
+
+
+def back_up_one_customer(machines: LocalMachines) -> None:
+    """Run each line of the crontab once, in a shell that has only the crontab's variables."""
+    (keys,) = read_blocks(HOSTING, "Back up one customer")
+    (crontab,) = read_blocks(HOSTING, "Back up one customer", "")
+    machines.run_as_admin(f"{keys}mkdir shop-tls && cp certs/shop-backup/* shop-tls")
+    crontab = crontab.replace("/mnt/backups", str(machines.directory))
+    (arguments,) = re.findall(r"(?m)^shop=(.*)", crontab)
+    backup, test_restore = re.findall(r"(?m)^\d.*?(raftstorage .*)", crontab)
+    machines.run(f"shop='{arguments}'\n{backup}\n{backup}\n{test_restore}")
+    machines.run_as_admin("wait_until_healthy")
+
+    def read_gauge(name: str) -> set[float]:
+        families = text_string_to_metric_families(machines.fetch_metrics(1))
+        samples = [sample for family in families if family.name == name for sample in family.samples]
+        return {each.value for each in samples if f"{machines.directory}/shop" in each.labels["copy"]}
+
+    machines.wait_for(lambda: read_gauge("raftstorage_copy_restored") == {1}, "the report of the test restore")
+    assert read_gauge("raftstorage_copy_overdue") == read_gauge("raftstorage_copy_incomplete") == {0}
+    machines.run("raftstorage restore shop --key-file shop.key --dir customer")
+    assert machines.run("raftstorage shell embedded:customer -c 'print(list(root))'") == "['Application']"
+    status, output = machines.call("raftstorage backup list /mnt/raftstorage/site --key-file shop.key")
+    assert status and "key" in output, output
+
+
+@pytest.mark.timeout(300)
 def test_the_production_page_leads_to_a_restored_commit(machines: LocalMachines, tmp_path: Path) -> None:
     procedures.deploy(machines, with_upkeep=True)
     machines.run_as_admin(*read_blocks(PRODUCTION, "Connect the application"))
@@ -71,6 +106,8 @@ def test_the_production_page_leads_to_a_restored_commit(machines: LocalMachines,
     attempt = f"rm -rf restored; ({rehearsal}) || true"
     machines.wait_for(lambda: "['greeting']" in machines.run_as_admin(attempt), "the commit in a restored backup")
 
+    move_in_beside_a_backup(machines)
+    back_up_one_customer(machines)
     rehearse_with_mounted_databases(machines)
 
     pid, variable = (tmp_path / "node-1/pid").read_text(), "RAFTSTORAGE_BACKUP_AWS_ENDPOINT_URL"
