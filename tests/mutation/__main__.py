@@ -9,8 +9,11 @@
 A mutant has one mistake, such as a wrong comparison or a missing call, in a module that `areas.py` names. It gets
 up to 60 seconds of tests, without simulations and end-to-end tests, which are too slow. Running requires Linux.
 
-A survivor needs a test, or a model-labelled reason in tests/mutation/reasons why it breaks no guarantee.
-To see that a new test kills it:
+Without --since, `guards` tries every guard, but only in restores, imports and exports, the write-ahead log, the
+engine's commits, the client's cache, and prunes. `--seconds 5` shortens a run, but reports more survivors.
+
+A survivor needs a test, or a model-labelled reason in tests/mutation/reasons why it breaks no guarantee. The
+report also lists the reasons whose code has moved or is gone. To see that a new test kills a survivor:
 
     python -m tests.mutation run build/first --only ID --tests tests/unit/FILE.py::TEST
 

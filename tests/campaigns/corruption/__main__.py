@@ -1,9 +1,11 @@
 """Damages the files of real nodes, with TLS and under a writer: `python -m tests.campaigns.corruption DIRECTORY`.
 
-A case is named FILE/DAMAGE/NODES/FINDER, such as `table/bit/leader/read`. No client may get wrong data or lose a
-commit, and with three nodes no operation may fail. A node with a damaged blob or record must keep running, and
-repair itself if it has an intact peer. A node that is reported healthy must restart, and serve all data.
-A node that exits is restarted only if the systemd unit would restart it.
+A case is named FILE/DAMAGE/NODES/FINDER, such as `table/bit/leader/read`. The damage hits a leader, a follower,
+both, or a single node, and a read, `verify`, a start, a pack or a compaction finds it.
+
+No client may get wrong data or lose a commit, and with three nodes no operation may fail. A node with a damaged
+blob or record must keep running, and repair itself if it has an intact peer. A node that is reported healthy must
+restart, and serve all data. A node that exits is restarted only if the systemd unit would restart it.
 """
 
 from __future__ import annotations

@@ -4,6 +4,9 @@ Each operation runs under each condition on three nodes, once with each revision
 oracle then compares the data with a FileStorage, and `end_checks.py` follows. `results.py` defines bad and worse
 cells. The exit status is 1 if NEW has such a cell that `accepted.py` does not list.
 
+A fault strikes after a share of the operation's bytes, and hits the node that has served most of them.
+`skipped.py` omits cells.
+
 Run it on an idle machine. It needs a C compiler. The slow volumes need root and the blkio controller of
 cgroup v1, and are skipped otherwise. Results and logs are kept: delete a cell's JSON file to run it again.
 """

@@ -1,4 +1,11 @@
-"""Command line of the systemd campaign: `python -m tests.campaigns.systemd CACHE`."""
+"""Command line of the systemd campaign: `python -m tests.campaigns.systemd CACHE`.
+
+The campaign moves Plone from ZEO, adds a read replica, kills the leader under `drill watch`, loses machines,
+restores from a base image, and packs.
+
+`--sized` gives the nodes a hundredth of the disks that docs/operations/sizing.md recommends for a site of 32 GiB,
+half of the memory, and a /tmp that is smaller than the largest blob. It needs loop devices and `mkfs.ext4`.
+"""
 
 from __future__ import annotations
 

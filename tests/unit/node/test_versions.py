@@ -111,9 +111,9 @@ def test_pretend_versions_is_hidden_from_the_help(capsys: pytest.CaptureFixture[
 
 
 def test_the_documented_versions_match_the_code() -> None:
-    formats = " | ".join(f"1 to {module.FORMAT}" for module in (identity, wal_format, schema))
-    page = Path(__file__).parents[3] / "docs" / "reference" / "versions.md"
-    assert f"| {FEATURE_LEVEL} | {PROTOCOL[1]} | {formats} |" in page.read_text()
+    page = (Path(__file__).parents[3] / "docs" / "reference" / "versions.md").read_text()
+    assert f"| {FEATURE_LEVEL} | {PROTOCOL[1]} | 1 to {schema.FORMAT} |" in page
+    assert f"directory formats 1 to {identity.FORMAT}, and log formats 1 to {wal_format.FORMAT}" in page
     assert negotiate_version(PROTOCOL, PROTOCOL) == PROTOCOL[1]
 
 
