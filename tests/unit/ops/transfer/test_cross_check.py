@@ -178,7 +178,7 @@ def test_a_blob_that_the_source_has_lost_is_only_reported(run):
 
 
 class MockPgjsonb(MockStorage):
-    """Has the quirks of zodb-pgjsonb 1.19. tests/campaigns/moves/pgjsonb.py tests the real package."""
+    """Has the quirks of zodb-pgjsonb 1.19. tests/campaigns/pgjsonb.py tests the real package."""
 
     __module__ = "zodb_pgjsonb.storage"
 

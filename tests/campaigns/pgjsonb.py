@@ -1,4 +1,4 @@
-"""Imports from the real zodb-pgjsonb, with and without history: `python -m tests.campaigns.moves.pgjsonb`.
+"""Imports from the real zodb-pgjsonb, with and without history: `python -m tests.campaigns.pgjsonb`.
 
 Needs Python 3.12, PostgreSQL, and `pip install zodb-pgjsonb 'psycopg[binary]' RelStorage psycopg2-binary`.
 After each import, the application must see the same pages, blobs and empty BTrees in both databases.
@@ -19,17 +19,17 @@ from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.ops.bench.postgresql import postgresql_server
 from raftstorage.ops.local import LocalCluster
 
-from tests.campaigns.moves.commands import Release
+from tests.support.commands import run_command
 from tests.support.edited_sites import edit_site, read_site, undo_last
 
 
-def move_site(section: str, directory: Path, addresses: str, release: Release, rng: random.Random) -> None:
+def move_site(section: str, directory: Path, addresses: str, rng: random.Random) -> None:
     def import_and_compare(name: str, *options: str) -> None:
         address = f"{addresses}/{directory.name}-{name}"
         Catalog(addresses).create(f"{directory.name}-{name}", if_missing=True)
-        result = release.run(directory, "import", "old.conf", "--cluster", address, *options)
-        print(directory.name, name, *options, result.output, result.errors, flush=True)
-        assert result.status == 0 and all(each.startswith("note:") for each in result.errors.splitlines())
+        result = run_command("import", "old.conf", "--cluster", address, *options, timeout=120, cwd=directory)
+        print(directory.name, name, *options, result.stdout, result.stderr, flush=True)
+        assert result.returncode == 0 and all(each.startswith("note:") for each in result.stderr.splitlines())
         with closing(ZODB.DB(ClientStorage(address, read_only=True, blob_dir=str(directory / name)))) as copy:
             assert read_site(copy) == read_site(db)
 
@@ -54,14 +54,13 @@ def main(seed: int = 1) -> None:
         tempfile.TemporaryDirectory() as base,
         postgresql_server() as server,
         LocalCluster(1, start_timeout=120) as cluster,
-        Release() as release,
     ):
         for name, keeps_history in (("history", True), ("historyfree", False)):
             with psycopg.connect(server.dsn, autocommit=True) as connection:
                 connection.execute(f"CREATE DATABASE {name} ENCODING UTF8 TEMPLATE template0")
             keys = f"dsn {server.dsn} dbname={name}\nhistory-preserving {keeps_history}"
             section = f"%import zodb_pgjsonb\n<pgjsonb>\n{keys}\n</pgjsonb>\n"
-            move_site(section, Path(base, name), cluster.addresses, release, random.Random(seed))
+            move_site(section, Path(base, name), cluster.addresses, random.Random(seed))
     print("every copy was whole")
 
 

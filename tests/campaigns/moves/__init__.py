@@ -1,1 +1,0 @@
-"""Campaigns for `raftstorage import` and `raftstorage export`."""
