@@ -17,6 +17,9 @@ from tests.support.worker import Worker
 Side = TypeVar("Side")
 Figure = TypeVar("Figure")
 
+#: The exit status of a benchmark that has run to its end, but has missed a target.
+MISSED_TARGET_STATUS = 3
+
 
 def measure_alternately(
     sides: Mapping[str, Side], measure: Callable[[Side], Figure], rounds: int

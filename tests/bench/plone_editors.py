@@ -10,7 +10,7 @@ writer has a process of its own, and sleeps before each commit. Zope makes up to
 A load with a slow writer runs until that writer has finished. Eight editors without the middleware make --requests
 requests in all, and the other loads run for --seconds. --only selects the loads whose name contains a text.
 
-The exit status is 1 if a target is missed.
+The exit status is 3 if a target is missed.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ from ZODB.DemoStorage import DemoStorage
 from ZODB.POSException import ConflictError
 
 from tests.bench import plone_site as site
-from tests.bench.harness import heading, row, run
+from tests.bench.harness import MISSED_TARGET_STATUS, heading, row, run
 
 ZEO, PLAIN, MIDDLEWARE = "ZEO", "RaftStorage", "RaftStorage with the middleware"
 PAGE = site.document_url(1).replace("/site", "/site/++api++")
@@ -319,7 +319,7 @@ def main(directory: Path, seconds: float = 15, requests: int = 500, only: str = 
                 result = run_load(load, variant, workers, manager.Event(), seconds, limit, shared)
                 results[load, variant] = result
                 report_load(f"{load.name}: {variant}", result)
-    raise SystemExit(0 if report_targets(results) else 1)
+    raise SystemExit(0 if report_targets(results) else MISSED_TARGET_STATUS)
 
 
 if __name__ == "__main__":

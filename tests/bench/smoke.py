@@ -2,8 +2,8 @@
 
     python -m tests.bench.smoke DIRECTORY PLONE [NAME]...
 
-PLONE is the interpreter of an environment with Plone (docs/internals/benchmarks.md). DIRECTORY gets the data, and
-the output of each benchmark. The exit status is 1 if a benchmark has failed.
+PLONE is the interpreter of an environment with Plone (docs/internals/benchmarks.md). DIRECTORY gets the data and
+the output of each benchmark, so a complete run needs a new one. The exit status is 1 if a benchmark has failed.
 """
 
 from __future__ import annotations
@@ -16,9 +16,10 @@ from typing import Annotated
 
 import typer
 
-from tests.bench.harness import run
+from tests.bench.harness import MISSED_TARGET_STATUS, run
 
 #: The arguments of each benchmark, in an order in which a benchmark finds the data of an earlier one.
+#: A dash and a word distinguish a second run of the same benchmark.
 BENCHMARKS = {
     "backup_traffic": "--passes 2 --warm-up 1 --days 1",
     "calls": "--count 5",
@@ -33,7 +34,8 @@ BENCHMARKS = {
     "leader": "--rounds 1 --seconds 0.1 --directory {directory}",
     "old_site_source": "{directory}/source 200",
     "old_site": "{directory}/old --objects 2000 --blobs 100",
-    "erasure": "{directory}/old/work-2000-100-blobs/cluster",
+    "old_site-packed": "{directory}/packed --objects 2000 --blobs 100 --nodes 1 --step import --step pack",
+    "erasure": "{directory}/packed/work-2000-100-blobs/cluster",
     "restore_in_place": "--objects 1000",
     "restores": "{directory}/restores --rounds 1 --scale 0.002",
     "retries": "--seconds 0.2 --rounds 1",
@@ -47,7 +49,7 @@ PLONE_BENCHMARKS = {
     "plone": "{directory}/plone --rounds 1",
     "plone_requests": "{directory}/plone --rounds 1",
     "plone_editors": "{directory}/plone --seconds 1 --requests 8",
-    "plone_scatter": "{directory}/scatter --documents 10",
+    "plone_scatter": "{directory}/scatter --documents 50",
     "site_work": "{directory}/plone --rounds 1 --seconds 1",
     "cores": "{directory}/plone --rounds 1 --seconds 0.3 --requests 1",
 }
@@ -60,11 +62,12 @@ def run_benchmark(name: str, directory: Path, plone: Path) -> bool:
     arguments = [each.format(directory=directory, python=python) for each in words]
     log, started = directory / f"{name}.log", time.monotonic()
     with log.open("w") as output:
-        command = [python, "-m", f"tests.bench.{name}", *arguments]
+        command = [python, "-m", f"tests.bench.{name.partition('-')[0]}", *arguments]
         status = subprocess.run(command, stdout=output, stderr=subprocess.STDOUT).returncode
-    outcome = f"failed with status {status}; see {log}" if status else "passed"
+    has_passed = status in (0, MISSED_TARGET_STATUS)  # no target applies at this size
+    outcome = "passed" if has_passed else f"failed with status {status}; see {log}"
     print(f"{name}: {outcome} ({time.monotonic() - started:.0f} s)", flush=True)
-    return not status
+    return has_passed
 
 
 def main(directory: Path, plone: Path, names: Annotated[list[str] | None, typer.Argument()] = None) -> None:
