@@ -58,7 +58,8 @@ class Dispatcher:
         self._workers: list[Connection] = []
         for number in range(workers):
             ours, theirs = context.Pipe()
-            process = context.Process(target=run_worker, args=(server, number, uses_reservations, theirs))
+            arguments = server, number, uses_reservations, theirs
+            process = context.Process(target=run_worker, args=arguments, daemon=True)  # ends if a later one fails
             process.start()
             theirs.close()  # so that `recv` fails if the worker has failed
             self._processes.append(process)
