@@ -73,7 +73,7 @@ def move_in_beside_a_backup(machines: LocalMachines) -> None:
 
 
 def back_up_one_customer(machines: LocalMachines) -> None:
-    """Run each line of the crontab once, in a shell that has only the crontab's variables."""
+    """Run the crontab's commands, in a shell without the operator's certificate and the cluster's key."""
     (keys,) = read_blocks(HOSTING, "Back up one customer")
     (crontab,) = read_blocks(HOSTING, "Back up one customer", "")
     machines.run_as_admin(f"{keys}mkdir shop-tls && cp certs/shop-backup/* shop-tls")
