@@ -92,7 +92,9 @@ def back_up_one_customer(machines: LocalMachines) -> None:
     assert read_gauge("raftstorage_copy_overdue") == read_gauge("raftstorage_copy_incomplete") == {0}
     machines.run("raftstorage restore shop --key-file shop.key --dir customer")
     assert machines.run("raftstorage shell embedded:customer -c 'print(list(root))'") == "['Application']"
-    status, output = machines.call("raftstorage backup list /mnt/raftstorage/site --key-file shop.key")
+    list_cluster_backup = "raftstorage backup list /mnt/raftstorage/site --key-file"
+    machines.run(f"{list_cluster_backup} backup.key")
+    status, output = machines.call(f"{list_cluster_backup} shop.key")
     assert status and "key" in output, output
 
 
