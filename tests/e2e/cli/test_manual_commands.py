@@ -86,7 +86,8 @@ def back_up_one_customer(machines: LocalMachines) -> None:
     def read_gauge(name: str) -> set[float]:
         families = text_string_to_metric_families(machines.fetch_metrics(1))
         samples = [sample for family in families if family.name == name for sample in family.samples]
-        return {each.value for each in samples if f"{machines.directory}/shop" in each.labels["copy"]}
+        # A subscriber's name has only the end of a long path.
+        return {each.value for each in samples if f"{machines.directory.name}/shop " in each.labels["copy"]}
 
     machines.wait_for(lambda: read_gauge("raftstorage_copy_restored") == {1}, "the report of the test restore")
     assert read_gauge("raftstorage_copy_overdue") == read_gauge("raftstorage_copy_incomplete") == {0}
