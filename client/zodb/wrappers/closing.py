@@ -4,8 +4,9 @@ ZODB aborts the transaction of every open connection, and releases the connectio
 an empty transaction without an error, or get an error for a commit that is stored.
 
 The rule: `close` touches only the idle connections and those of its own thread. Every other connection keeps its
-transaction, and the closed storage refuses to commit it. For a database on another storage, the rule covers only
-the connections that share their transactions with a connection to ours.
+transaction, and the closed storage refuses to commit it. Its later transactions cannot read, because no
+invalidation reaches them. For a database on another storage, the rule covers only the connections that share their
+transactions with a connection to ours.
 """
 
 from __future__ import annotations
@@ -116,6 +117,7 @@ def _hide_connections(database: Any, hidden: Iterable[tuple[Any, Any]]) -> Itera
         database.historical_pool.pools.update(historical_pools)
         if instances is not None:
             adapter._instances = instances
+            adapter.invalidateCache()  # each connection discards its objects when its next transaction begins
 
 
 def _refuse_open(*arguments: object, **keywords: object) -> NoReturn:

@@ -18,6 +18,7 @@ from raftstorage.client import open as open_database
 from raftstorage.client.cluster.catalog import Catalog
 from raftstorage.client.storage.commit import committer
 from transaction.interfaces import NoTransaction, TransientError
+from zc.zlibstorage import ZlibStorage
 from ZODB.Connection import TransactionMetaData
 from ZODB.DemoStorage import DemoStorage
 from ZODB.FileStorage import FileStorage
@@ -72,6 +73,29 @@ def test_another_thread_keeps_its_transaction(location, in_worker, api, kind, be
     for step in (manager.commit, manager.abort, manager.begin, manager.commit, connection.close):
         in_worker(step)
     assert read(location) == {}
+
+
+def open_in_demo_storage(storage):
+    return ZODB.DB(DemoStorage(changes=storage))
+
+
+def open_compressed(storage):
+    return ZODB.DB(ZlibStorage(storage))
+
+
+@pytest.mark.parametrize("api", [ZODB.DB, open_database, open_in_demo_storage, open_compressed])
+@pytest.mark.parametrize("boundary", ["begin", "abort", "commit"])
+def test_another_thread_cannot_read_in_its_next_transaction(location, in_worker, api, boundary):
+    db, manager = api(ClientStorage(location)), transaction.TransactionManager()
+    connection = in_worker(lambda: connect(db, manager))
+    root = in_worker(connection.root)  # this reference keeps the object in the connection's cache
+    assert in_worker(lambda: dict(root)) == {}
+    db.close()
+    for _ in range(2):
+        in_worker(getattr(manager, boundary))
+        with pytest.raises(ConnectionStateError, match="closed"):
+            in_worker(lambda: dict(connection.root()))
+    in_worker(connection.close)
 
 
 @APIS
