@@ -7,12 +7,14 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Callable, Set
+from contextlib import suppress
 
 from raftstorage.ops.mirror.dialect import Dialect, Relation
 from raftstorage.ops.mirror.progress import Progress
 from raftstorage.ops.mirror.schema import FORMAT, MARKER_VIEW, METADATA, READABLE_FORMATS, STATE, VIEWS
 from raftstorage.ops.output.errors import CommandError
 from sqlalchemy import Connection, select
+from sqlalchemy.exc import ProgrammingError
 
 NEW_TARGET_ADVICE = "Use a new file, or an empty database or schema"
 
@@ -89,8 +91,14 @@ def _create_missing_relations(connection: Connection, existing: Set[str]) -> Non
     tables = [table for table in METADATA.tables.values() if table.name not in existing]
     METADATA.create_all(connection, tables, checkfirst=False)
     for name, query in VIEWS.items():
-        if name not in existing:
-            connection.exec_driver_sql(f"CREATE VIEW {name} AS {query}")
+        if name in existing:
+            continue
+        statement = f"CREATE VIEW {name} AS {query}"
+        if name == MARKER_VIEW:  # format 1 lacks this view, and its job's role may only be allowed to change rows
+            with suppress(ProgrammingError), connection.begin_nested():
+                connection.exec_driver_sql(statement)
+        else:
+            connection.exec_driver_sql(statement)
 
 
 def _reset_rows(connection: Connection) -> None:

@@ -157,6 +157,17 @@ def test_another_release_rebuilds_in_place(source, target, monkeypatch, writer_o
     assert len(messages) == 1 and "rebuilding" in messages[0]
 
 
+def test_a_role_that_may_only_change_rows_continues_a_mirror_of_format_1(source, create_postgresql):
+    target = create_postgresql()
+    update_mirror(source, target)
+    query(target, "DROP VIEW mirror_marker", "UPDATE mirror_state SET format = 1")
+    query(target, "CREATE ROLE job LOGIN", "GRANT ALL ON ALL TABLES IN SCHEMA public TO job")
+    query(target, "REVOKE CREATE ON SCHEMA public FROM PUBLIC")
+    write(source, {1: record("edited")})
+    update_mirror(source, target.replace("postgres@", "job@"))
+    assert read_values(target, "objects") == {0: "root", 1: "edited"}
+
+
 def test_a_decoder_never_mixes_releases(monkeypatch):
     with closing(Decoder()) as running:
         assert version("zodb-json-codec") in running.release
