@@ -9,17 +9,19 @@ import io
 import pickle
 import pickletools
 import re
-from collections.abc import Set
+from collections.abc import Iterator, Set
 from typing import NamedTuple
 
 from raftstorage.proto.records import PICKLES_PER_RECORD
 
-#: Parsing a record takes less time than searching it for more values than this.
+#: With more values than this, one scan for the opcodes takes less time than a search for each value.
 MAX_SEARCHED_VALUES = 100
 
 _STRING_OPCODES = frozenset({"STRING", "BINSTRING", "SHORT_BINSTRING"})
 #: Python 2 also stores oids and times as strings. They have a NUL, or are not ASCII.
 _TEXT = re.compile(r"[\x01-\x7f]*")
+#: SHORT_BINSTRING or BINSTRING, and the length. A match consumes only the opcode, so it hides no other match.
+_STRING_HEADER = re.compile(rb"U(?=(.))|T(?=(....))", re.DOTALL)
 _OLD_BUILTINS = pickle.GLOBAL + b"__builtin__\n"
 
 
@@ -33,8 +35,18 @@ class Rewrite(NamedTuple):
 def may_have_strings(record: bytes, values: Set[bytes]) -> bool:
     """Return False if a binary record has none of the values as a string of Python 2. Nothing is parsed."""
     if len(values) > MAX_SEARCHED_VALUES:
-        return True
+        return not values.isdisjoint(_iter_possible_strings(record, {len(value) for value in values}))
     return any(_encode_string(value) in record for value in values)
+
+
+def _iter_possible_strings(record: bytes, sizes: Set[int]) -> Iterator[bytes]:
+    """Yield each string of Python 2 that has one of the sizes, and whatever looks like such a string."""
+    for match in _STRING_HEADER.finditer(record):
+        length = match[1] or match[2]
+        size = int.from_bytes(length, "little")
+        if size in sizes:
+            start = match.end() + len(length)
+            yield record[start : start + size]
 
 
 def _encode_string(value: bytes) -> bytes:

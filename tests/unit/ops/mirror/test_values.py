@@ -25,6 +25,7 @@ from BTrees.OOBTree import OOBTree, OOTreeSet
 from persistent.mapping import PersistentMapping
 from persistent.wref import WeakRef
 from raftstorage.ops.mirror.decoder import Decoder
+from raftstorage.ops.mirror.python2 import MAX_SEARCHED_VALUES
 
 pytz = pytest.importorskip("pytz")
 tz = pytest.importorskip("dateutil.tz")
@@ -217,6 +218,19 @@ def test_each_value_has_its_form(decode, rng, pickler, count):
         expected = describe(Unpickler(io.BytesIO(record.removeprefix(CLASS))).load())
         assert content.error is None
         assert json.loads(content.state, object_hook=normalize) == expected
+
+
+@pytest.mark.parametrize("size", [0, 4, 85, 255, 256, 70_000])
+@pytest.mark.parametrize("count", [1, MAX_SEARCHED_VALUES + 1])
+def test_a_string_of_python_2_is_found_among_bytes(decode, rng, count, size):
+    digests = [rng.randbytes(32) for _ in range(count)]
+    text = "U" * size  # the opcode of a short string, and its length if that is 85
+    header = (
+        pickle.SHORT_BINSTRING + bytes([size]) if size < 256 else pickle.BINSTRING + size.to_bytes(4, "little")
+    )
+    record = write_record([*digests, "mark"]).replace(b"X\4\0\0\0mark", header + text.encode())
+    (content,) = decode(record)
+    assert json.loads(content.state)["value"] == [*describe(digests), text]
 
 
 def test_a_record_of_python_2_has_text_and_references(decode):
