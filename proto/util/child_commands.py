@@ -36,7 +36,7 @@ def build_python_environment() -> dict[str, str]:
     try:
         paths = _list_search_paths(Path.cwd())
     except FileNotFoundError:  # the working directory was deleted
-        paths = [each for each in map(Path, sys.path) if each.is_absolute()]
+        paths = [each for each in _list_import_paths() if each.is_absolute()]
     # This process may have imported a standard module before a directory with a file of that name was added.
     standard = Path(sysconfig.get_path("stdlib"))
     paths.sort(key=lambda path: not path.is_relative_to(standard) and _has_standard_module(path))
@@ -45,8 +45,13 @@ def build_python_environment() -> dict[str, str]:
     return os.environ | {"PYTHONPATH": os.pathsep.join(names)}
 
 
+def _list_import_paths() -> list[Path]:
+    """Return the entries of `sys.path` that are strings. Python ignores the others, such as None."""
+    return [Path(each) for each in sys.path if isinstance(each, str)]
+
+
 def _list_search_paths(working_directory: Path) -> list[Path]:
-    paths = [working_directory / each for each in sys.path]
+    paths = [working_directory / each for each in _list_import_paths()]
     # The variable differs from `sys.path` if this process has set it for its children.
     chosen = [working_directory / each for each in os.environ.get("PYTHONPATH", "").split(os.pathsep) if each]
     paths += [path for path in chosen if path not in paths]

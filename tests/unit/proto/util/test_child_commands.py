@@ -124,3 +124,10 @@ def test_another_added_directory_stays_first(tmp_path, monkeypatch):
     (tmp_path / "profile.txt").touch()
     monkeypatch.syspath_prepend(tmp_path)
     assert list_child_paths()[0] == str(tmp_path)
+
+
+def test_an_entry_that_python_ignores_is_left_out(monkeypatch):
+    """A program may append an unset variable of the environment."""
+    expected = list_child_paths()
+    monkeypatch.setattr(sys, "path", [*sys.path, None, b"/bytes"])
+    assert list_child_paths() == expected
