@@ -90,7 +90,9 @@ def rehearse_move(site: Site) -> None:
     site.put("rehearsed", b"This upload must not reach the real site.")
     site.stop()
     site.run(delete_cache)
-    site.machines.run_as_admin(f"echo shop-rehearsal | {drop}")
+    # The database's name depends on the release whose manual is typed.
+    (name,) = re.findall(r"database drop (\S+)", drop)
+    site.machines.run_as_admin(f"echo {name} | {drop}")
 
 
 def move_in(site: Site) -> None:
