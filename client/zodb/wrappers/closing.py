@@ -22,6 +22,7 @@ from raftstorage.client.zodb.wrappers.barriers import find_current_storage, list
 from raftstorage.client.zodb.wrapping import Method
 from transaction import ThreadTransactionManager, TransactionManager
 from transaction import manager as thread_manager
+from ZODB.mvccadapter import MVCCAdapterInstance
 
 
 def wrap_database_close(original: Method) -> Method:
@@ -110,6 +111,8 @@ def _hide_connections(database: Any, hidden: Iterable[tuple[Any, Any]]) -> Itera
             pool.all.discard(connection)
         yield
         database.open = _refuse_open  # the pool would hand out a returned connection, with its stale objects
+        for _, connection in hidden:
+            _end_reads(connection._normal_storage)
     finally:
         for pool, connection in hidden:
             pool.all.add(connection)
@@ -117,7 +120,26 @@ def _hide_connections(database: Any, hidden: Iterable[tuple[Any, Any]]) -> Itera
         database.historical_pool.pools.update(historical_pools)
         if instances is not None:
             adapter._instances = instances
-            adapter.invalidateCache()  # each connection discards its objects when its next transaction begins
+
+
+def _end_reads(adapter: Any) -> None:
+    """Make a connection's adapter refuse loads, and discard all objects when the next transaction begins."""
+    if isinstance(adapter, MVCCAdapterInstance):  # a historical connection never becomes stale
+        adapter._storage = _ClosedStorage(adapter._storage)
+        adapter._invalidateCache()
+
+
+class _ClosedStorage:
+    """The storage of a closed database. It ends the commits in progress, but its caches may be stale."""
+
+    def __init__(self, storage: Any) -> None:
+        self._storage = storage
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._storage, name)
+
+    def loadBefore(self, oid: bytes, tid: bytes) -> NoReturn:  # noqa: N802
+        raise POSException.ConnectionStateError(f"cannot load the object {oid.hex()}: the database is closed")
 
 
 def _refuse_open(*arguments: object, **keywords: object) -> NoReturn:

@@ -79,14 +79,20 @@ def open_in_demo_storage(storage):
     return ZODB.DB(DemoStorage(changes=storage))
 
 
+def open_on_a_shared_storage(storage):
+    return ZODB.DB(DemoStorage(changes=storage, close_changes_on_close=False))
+
+
 def open_compressed(storage):
     return ZODB.DB(ZlibStorage(storage))
 
 
-@pytest.mark.parametrize("api", [ZODB.DB, open_database, open_in_demo_storage, open_compressed])
+@pytest.mark.parametrize(
+    "api", [ZODB.DB, open_database, open_in_demo_storage, open_on_a_shared_storage, open_compressed]
+)
 @pytest.mark.parametrize("boundary", ["begin", "abort", "commit"])
-def test_another_thread_cannot_read_in_its_next_transaction(location, in_worker, api, boundary):
-    db, manager = api(ClientStorage(location)), transaction.TransactionManager()
+def test_another_thread_cannot_read_in_its_next_transaction(location, open_storage, in_worker, api, boundary):
+    db, manager = api(open_storage(location)), transaction.TransactionManager()
     connection = in_worker(lambda: connect(db, manager))
     root = in_worker(connection.root)  # this reference keeps the object in the connection's cache
     assert in_worker(lambda: dict(root)) == {}
@@ -95,6 +101,23 @@ def test_another_thread_cannot_read_in_its_next_transaction(location, in_worker,
         in_worker(getattr(manager, boundary))
         with pytest.raises(ConnectionStateError, match="closed"):
             in_worker(lambda: dict(connection.root()))
+    in_worker(connection.close)
+
+
+@APIS
+@pytest.mark.parametrize("boundary", ["begin", "abort"])
+def test_another_thread_cannot_read_after_it_has_given_up_its_changes(location, in_worker, api, boundary):
+    db, manager = api(ClientStorage(location)), transaction.TransactionManager()
+    with db.transaction() as setup:
+        setup.root().update(price=1, cart=PersistentMapping())
+    connection = in_worker(lambda: connect(db, manager))
+    root = in_worker(connection.root)  # this reference keeps the object in the connection's cache
+    in_worker(lambda: root["cart"].update(item="tea"))
+    db.close()
+    for _ in range(2):
+        in_worker(getattr(manager, boundary))
+        with pytest.raises(ConnectionStateError, match="closed"):
+            in_worker(lambda: connection.root()["price"])
     in_worker(connection.close)
 
 
