@@ -237,6 +237,18 @@ def test_contended_objects_are_listed_by_class(capsys) -> None:
     ]
 
 
+def test_the_sites_of_a_named_database_are_shown_with_its_name(capsys) -> None:
+    leader = node(1, "leader", 1)
+    leader.reply.databases.add(name="1", last_tid=bytes(8))
+    moved = pb.SiteStatus(site="new:7441/acme", is_fenced=True)
+    leader.reply.databases.add(name="acme", number=1, last_tid=b"\1" * 8, followed=moved)
+    leader.reply.databases.add(name="shop", number=2, last_tid=b"\1" * 8).subscribers.add(name="site 0123abcd")
+    print_findings([leader], Console(width=200))
+    shown = capsys.readouterr().out.splitlines()
+    assert shown[1] == "database acme: fenced and read-only: writes go to new:7441/acme"
+    assert shown[2].startswith("database shop: subscriber site 0123abcd: ")
+
+
 def test_a_crash_loop_is_reported() -> None:
     statuses = [node(1, "leader", 1), node(2, "follower", 1), node(3, "follower", 1)]
     reply = statuses[2].reply
