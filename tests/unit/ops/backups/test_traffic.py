@@ -51,6 +51,7 @@ def test_a_busy_day(tmp_path, key_file):
     assert day["LIST"] <= 4000
     assert day["down"] <= 1000 * MB
     assert day["PUT"] <= 5 * DAY / 5  # for each pass: two segments, two manifests and a cut
+    assert day["GET"] + day["HEAD"] <= 6.5 * DAY / 5  # one for each PUT, and one before the new segment
 
 
 def test_an_idle_day_of_several_databases(tmp_path):
