@@ -25,9 +25,10 @@ class BatchMonitor:
         batching = driver.apply_batching
         self._should_delay, batching.should_delay = batching.should_delay, self.should_delay
         self._step, self._core.step = self._core.step, self.step
+        self._tick, self._core.tick = self._core.tick, self.tick
         # By node: its progress, its match index, and the ticks for which it has lacked entries at that index.
         self._stalls: dict[int, tuple[PeerProgress, int, int]] = {}
-        driver.on_tick += [self._check_held_entries, self._count_stalls]
+        driver.on_tick.append(self._check_held_entries)
 
     def _list_peers(self) -> dict[int, PeerProgress]:
         return self._core.peers | {node: each.peer for node, each in self._core.removed_peers.items()}
@@ -36,12 +37,14 @@ class BatchMonitor:
         known, match, ticks = self._stalls.get(node, (None, 0, 0))
         return ticks if known is peer and match == peer.match and peer.state is ProgressState.REPLICATE else 0
 
-    def _count_stalls(self, now: float) -> None:
+    def tick(self) -> None:
+        """Count the stalls first, because no peer can have missed an entry that the tick itself appends."""
         self._stalls = {
             node: (peer, peer.match, self._measure_stall(node, peer) + 1)
             for node, peer in self._list_peers().items()
             if peer.match < self._core.last_index
         }
+        self._tick()
 
     def step(self, message: Message) -> None:
         """Check that a leader asks a peer whose entries may be lost. Later entries would usually hide a miss."""
