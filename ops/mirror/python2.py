@@ -9,19 +9,15 @@ import io
 import pickle
 import pickletools
 import re
-from collections.abc import Iterator, Set
 from typing import NamedTuple
 
 from raftstorage.proto.records import PICKLES_PER_RECORD
-
-#: With more values than this, one scan for the opcodes takes less time than a search for each value.
-MAX_SEARCHED_VALUES = 100
+from zodbpickle.pickle import Unpickler
 
 _STRING_OPCODES = frozenset({"STRING", "BINSTRING", "SHORT_BINSTRING"})
 #: Python 2 also stores oids and times as strings. They have a NUL, or are not ASCII.
 _TEXT = re.compile(r"[\x01-\x7f]*")
-#: SHORT_BINSTRING or BINSTRING, and the length. A match consumes only the opcode, so it hides no other match.
-_STRING_HEADER = re.compile(rb"U(?=(.))|T(?=(....))", re.DOTALL)
+_EMPTY_STRING = pickle.SHORT_BINSTRING + b"\0"
 _OLD_BUILTINS = pickle.GLOBAL + b"__builtin__\n"
 
 
@@ -32,27 +28,22 @@ class Rewrite(NamedTuple):
     binary_strings: set[bytes]
 
 
-def may_have_strings(record: bytes, values: Set[bytes]) -> bool:
-    """Return False if a binary record has none of the values as a string of Python 2. Nothing is parsed."""
-    if len(values) > MAX_SEARCHED_VALUES:
-        return not values.isdisjoint(_iter_possible_strings(record, {len(value) for value in values}))
-    return any(_encode_string(value) in record for value in values)
+def may_have_strings(record: bytes, *, has_empty_bytes: bool) -> bool:
+    """Return False if a binary record has no string of Python 2.
 
-
-def _iter_possible_strings(record: bytes, sizes: Set[int]) -> Iterator[bytes]:
-    """Yield each string of Python 2 that has one of the sizes, and whatever looks like such a string."""
-    for match in _STRING_HEADER.finditer(record):
-        length = match[1] or match[2]
-        size = int.from_bytes(length, "little")
-        if size in sizes:
-            start = match.end() + len(length)
-            yield record[start : start + size]
-
-
-def _encode_string(value: bytes) -> bytes:
-    if len(value) < 256:
-        return pickle.SHORT_BINSTRING + bytes([len(value)]) + value
-    return pickle.BINSTRING + len(value).to_bytes(4, "little") + value
+    The unpickler fails at the first string that it must decode, because it gets an unknown encoding. It does not
+    decode an empty string, which the codec shows as empty bytes. A crafted record can end the process.
+    """
+    if has_empty_bytes and _EMPTY_STRING in record:
+        return True
+    unpickler = Unpickler(io.BytesIO(record), encoding="unknown")
+    unpickler.persistent_load = lambda reference: None
+    try:
+        for _ in range(PICKLES_PER_RECORD):
+            unpickler.noload()
+    except Exception:  # a malformed pickle can raise any exception
+        return True
+    return False
 
 
 def rewrite_strings(record: bytes) -> Rewrite:

@@ -24,6 +24,7 @@ _PROTOCOL_3_CLASS = b"\x80\x03c"
 #: JSON without these texts needs no correction, and is not parsed. Inside a string, the quotes would be escaped.
 _SUSPECT_TEXT = re.compile(r'"@(?:ref":\{|tz":|cls":\["datetime","(?:date)?time"\])')
 _BYTES = re.compile(r'\{"@b":"((?:[A-Za-z0-9+/]{4})*+(?:[A-Za-z0-9+/]{2}==|[A-Za-z0-9+/]{3}=)?)"\}')
+_EMPTY_BYTES = '{"@b":""}'
 _OID_BASE64 = re.compile(r"[A-Za-z0-9+/]{11}=")
 
 
@@ -43,14 +44,13 @@ def convert_record(record: bytes) -> State:
     """Convert an unwrapped record. It can make the codec raise any exception, or end the process."""
     if record.startswith(_PROTOCOL_3_CLASS):
         text = _decode(record)
-        if "@b" not in text and "@tz" not in text:  # every wrong form has one of these keys
-            return State(text)
-        state = _correct(text)
-        if not may_have_strings(record, _list_bytes(state)):
-            return state
+        if "@b" not in text:  # every wrong form has this key or the next
+            return _correct(text) if "@tz" in text else State(text)
+        if not may_have_strings(record, has_empty_bytes=_EMPTY_BYTES in text):
+            return _correct(text)
     rewrite = rewrite_strings(record)
     state = _correct(_decode(rewrite.record))
-    if rewrite.binary_strings.isdisjoint(_list_bytes(state)):
+    if not rewrite.binary_strings or rewrite.binary_strings.isdisjoint(_list_bytes(state)):
         return state
     return _add_problem(state, "a string of Python 2 is Base64, because it is not ASCII text")
 

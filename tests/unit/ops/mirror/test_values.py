@@ -25,7 +25,6 @@ from BTrees.OOBTree import OOBTree, OOTreeSet
 from persistent.mapping import PersistentMapping
 from persistent.wref import WeakRef
 from raftstorage.ops.mirror.decoder import Decoder
-from raftstorage.ops.mirror.python2 import MAX_SEARCHED_VALUES
 
 pytz = pytest.importorskip("pytz")
 tz = pytest.importorskip("dateutil.tz")
@@ -221,7 +220,7 @@ def test_each_value_has_its_form(decode, rng, pickler, count):
 
 
 @pytest.mark.parametrize("size", [0, 4, 85, 255, 256, 70_000])
-@pytest.mark.parametrize("count", [1, MAX_SEARCHED_VALUES + 1])
+@pytest.mark.parametrize("count", [0, 300])
 def test_a_string_of_python_2_is_found_among_bytes(decode, rng, count, size):
     digests = [rng.randbytes(32) for _ in range(count)]
     text = "U" * size  # the opcode of a short string, and its length if that is 85
