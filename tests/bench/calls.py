@@ -2,8 +2,8 @@
 
     python -m tests.bench.calls [--count 200] [--functions 30] [--files] [--only embedded]
 
-Three nodes and an embedded database are compared with a ZEO client and a FileStorage. Call counts are independent
-of machine noise, and show every layer on the path. The calls that a process makes while idle are subtracted.
+Three nodes and an embedded database are compared with a ZEO client and a FileStorage. Call counts show every layer
+on the path. The calls that a process makes while idle are subtracted, and the round with the fewest calls counts.
 `--functions` lists the most frequently called functions of each process. `--files` lists RaftStorage's files with
 their functions. `--only` is cluster, embedded, zeo or file.
 """
@@ -35,6 +35,8 @@ BUDGETS = {
 }
 #: A long tick interval, so that few ticks fall into a measurement.
 TICKS = {"tick_ms": 500, "election_ticks": 3}
+#: Metrics are published at intervals, and created the first time. Some rounds therefore have more calls.
+ROUNDS = 3
 
 
 class Calls(NamedTuple):
@@ -81,7 +83,7 @@ def measure(
 ) -> dict[str, Calls]:
     """Return the calls of each process: "client" and the nodes."""
     has_commits = operation == "commit"
-    with Program("tests.bench.counting_client", kind, location, count) as client:
+    with Program("tests.bench.counting_client", kind, location, count, ROUNDS) as client:
 
         def query(operation: str) -> dict[str, dict[str, int]]:
             client.write_line(operation)
@@ -93,8 +95,12 @@ def measure(
         query("idle")
         if has_commits:
             query(operation)  # warm-up
-        before, after, idle = query("idle"), query(operation), query("idle")
-    return {name: between(before[name], after[name], idle[name], count) for name in before}
+        before, rounds = query("idle"), []
+        for _ in range(ROUNDS):
+            after, idle = query(operation), query("idle")
+            rounds.append({name: between(before[name], after[name], idle[name], count) for name in before})
+            before = idle
+    return min(rounds, key=lambda processes: sum(calls.total for calls in processes.values()))
 
 
 def measure_cluster(count: int) -> dict[str, Calls]:

@@ -1,8 +1,8 @@
-"""A client that counts its own Python calls: `python -m tests.bench.counting_client KIND LOCATION COUNT`.
+"""A client that counts its own Python calls: `python -m tests.bench.counting_client KIND LOCATION COUNT ROUNDS`.
 
 KIND is raftstorage, zeo or file. The client reads commands from standard input, and responds to each with a line
-of JSON that has its calls so far. "commit" commits one object COUNT times. "load" reads COUNT uncached objects.
-"idle" waits as long as the previous command took.
+of JSON that has its calls so far. "commit" commits one object COUNT times. "load" reads COUNT uncached objects,
+up to ROUNDS times. "idle" waits as long as the previous command took.
 """
 
 from __future__ import annotations
@@ -10,6 +10,7 @@ from __future__ import annotations
 import json
 import sys
 import time
+from itertools import islice
 from typing import Any
 
 from tests.bench.call_probe import begin, found
@@ -35,15 +36,16 @@ def storage(kind: str, location: str) -> Any:
     return ClientStorage(location, read_ahead=0)  # measure single loads
 
 
-def main(kind: str, location: str, count: int) -> None:
+def main(kind: str, location: str, count: int, rounds: int) -> None:
     db = ZODB.DB(storage(kind, location))
     with db.transaction() as connection:
         root = connection.root()
         if "objects" not in root:
-            root["objects"] = [PersistentMapping(number=number) for number in range(count)]
+            root["objects"] = [PersistentMapping(number=number) for number in range(count * rounds)]
             root["one"] = PersistentMapping(number=0)
     connection = db.open()
     one = connection.root()["one"]
+    uncached = iter(connection.root()["objects"])
     elapsed = 0.0
     for line in sys.stdin:
         operation, started = line.strip(), time.monotonic()
@@ -52,7 +54,7 @@ def main(kind: str, location: str, count: int) -> None:
                 one["number"] = number
                 connection.transaction_manager.commit()
         elif operation == "load":
-            for each in connection.root()["objects"]:
+            for each in islice(uncached, count):
                 each._p_activate()
         else:
             time.sleep(elapsed)
@@ -62,4 +64,4 @@ def main(kind: str, location: str, count: int) -> None:
 
 
 if __name__ == "__main__":
-    main(sys.argv[1], sys.argv[2], int(sys.argv[3]))
+    main(sys.argv[1], sys.argv[2], int(sys.argv[3]), int(sys.argv[4]))

@@ -7,14 +7,14 @@ import pytest
 from tests.bench.calls import BUDGETS, measure_cluster, measure_embedded
 
 COUNT = 60
-#: A tick between two messages, or a slow machine, adds some calls, so the minimum over several rounds counts.
-TOLERANCE, ROUNDS = 1.1, 4
+#: A tick between two messages, or a slow machine, adds some calls, so the minimum over several attempts counts.
+TOLERANCE, ATTEMPTS = 1.1, 4
 
 
 @pytest.mark.timeout(600)
 def test_commits_and_loads_stay_within_call_budgets() -> None:
     found: dict[str, float] = {}
-    for _ in range(ROUNDS):
+    for _ in range(ATTEMPTS):
         for name, calls in (measure_cluster(COUNT) | measure_embedded(COUNT)).items():
             found[name] = min(calls.total, found.get(name, calls.total))
             assert calls.files(), f"no call of {name!r} was attributed to our modules"
