@@ -12,6 +12,7 @@ from prometheus_client import CollectorRegistry
 from raftstorage.client import ClientStorage, errors
 from raftstorage.client.cluster.loop import run_in_loop
 from raftstorage.client.cluster.streams.dialer import dial
+from raftstorage.client.cluster.streams.runner import abort_flow
 from raftstorage.client.cluster.streams.session import Connection
 from raftstorage.client.routing import commits
 from raftstorage.client.routing.balancer import ReplicaTable
@@ -65,6 +66,19 @@ def test_earlier_attempt_that_was_sent_makes_the_outcome_unknown(earlier: FlowIn
     assert (second.address, second.attempt) == ("b", 2)
     with pytest.raises(errors.CommitOutcomeUnknown):
         run_to_deadline(world, StreamLost("b", 2, sent=False))
+
+
+@pytest.mark.parametrize("can_vote", [False, True])
+@pytest.mark.parametrize("is_connected", [False, True])
+@pytest.mark.parametrize("was_sent", [False, True])
+def test_an_aborted_commit_fails_with_the_cause_unless_it_was_sent(can_vote, is_connected, was_sent) -> None:
+    world = FlowDriver()
+    send = world.start(world.lead(committing=True, can_vote=can_vote))
+    for address in "abc":
+        world.table.add(address).connected = is_connected
+    cause = errors.ClientDisconnected("closed")
+    error = abort_flow(world.flow, cause, None if was_sent else StreamLost("a", send.attempt, sent=False))
+    assert isinstance(error, errors.CommitOutcomeUnknown) if was_sent else error is cause
 
 
 @pytest.mark.parametrize("late", [True, False], ids=["reported late", "reported immediately"])
