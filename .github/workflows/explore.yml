@@ -1,6 +1,7 @@
 # The Tests workflow uses fixed seeds, so that a change cannot fail for an unrelated reason. This workflow runs the
 # randomized tests and the simulators with seeds that have not run before. A failure prints the seed that repeats it.
-# The test files run in reverse order, so that a test that depends on their order fails.
+# The test files run in reverse order, so that a test that depends on their order fails. The long tests with the
+# mark `nightly` run only here.
 name: Explore new seeds
 
 on:
@@ -32,7 +33,7 @@ jobs:
           apt-get install -q -y --no-install-recommends iproute2 npm
           echo "SEED=$((1000000 + GITHUB_RUN_NUMBER * 1000))" >>"$GITHUB_ENV"
       - name: Run the tests
-        run: .ci/run tests --seed="$SEED" --reverse-files
+        run: .ci/run tests --seed="$SEED" --reverse-files --nightly
       - name: Run the simulators
         if: ${{ !cancelled() }}
         run: |

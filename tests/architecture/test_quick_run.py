@@ -14,7 +14,7 @@ ROOT = Path(__file__).parents[2]
 CONFTEST = """
 import time, _pytest.timing
 def pytest_addoption(parser):
-    for name in ("--quick", "--thorough"):
+    for name in ("--quick", "--nightly", "--thorough"):
         parser.addoption(name, action="store_true")
 time.process_time = lambda: time.mock_seconds
 _pytest.timing.perf_counter = lambda: time.mock_seconds + time.mock_waits

@@ -22,6 +22,7 @@ def is_rounded_ratio(ratio: float, ours: float, theirs: float) -> bool:
     return (ours - 0.05) / (theirs + 0.05) - 0.0005 <= ratio <= (ours + 0.05) / (theirs - 0.05) + 0.0005
 
 
+@pytest.mark.nightly
 @pytest.mark.timeout(600)
 def test_every_job_is_measured_on_every_system(tmp_path: Path) -> None:
     path = tmp_path / "performance.md"

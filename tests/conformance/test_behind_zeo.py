@@ -42,6 +42,7 @@ def section(address: str) -> str:
     return f"%import raftstorage.client\n<raftstorage 1>\n {address}\n</raftstorage>"
 
 
+@pytest.mark.nightly
 @run_old_prefix
 class TestBehindZeo(testZEO.FullGenericTests, testZEO.CommonBlobTests):  # type: ignore[misc]
     """The suite that ZEO runs on a FileStorage."""

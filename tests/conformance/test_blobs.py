@@ -95,6 +95,7 @@ def test_zodbs_suite_embedded(layered: tuple[Any, Any], open_embedded: Callable[
     run(*layered, open_embedded)
 
 
+@pytest.mark.nightly
 @pytest.mark.parametrize("layered", parameters("Hex"))
 def test_zodbs_suite_over_hex(layered: tuple[Any, Any], open_embedded: Callable[..., Any]) -> None:
     run(*layered, lambda blob_dir: Hex(open_embedded(blob_dir)))
@@ -194,6 +195,7 @@ def test_many_threads_load_an_uncached_blob(
     db.close()
 
 
+@pytest.mark.nightly
 def test_zeos_bounded_cache(shared_cluster: LocalCluster, monkeypatch: pytest.MonkeyPatch) -> None:
     """Ten clients share a cache directory that is much smaller than the data they read."""
     bounded_cache(shared_cluster.addresses, monkeypatch)

@@ -110,6 +110,7 @@ for name, case in make_cases(LeaderKilled, __name__).items():
     globals()[name] = case
 
 
+@pytest.mark.nightly
 class TestRacesWithCachesInFiles(LeaderKilled, racetest.RaceTests):  # type: ignore[misc]
     @pytest.fixture(autouse=True)
     def _caches(self, tmp_path: Path) -> None:

@@ -10,8 +10,13 @@ from tests.simulation.availability import OUTAGE_SCENARIO, OUTAGES
 from tests.simulation.replacement import REPLACEMENT_SCENARIO, REPLACEMENTS
 from tests.simulation.simulation import Plan, Simulation
 
+#: Every third outage runs for each change, and the others at night.
+MARKED_OUTAGES = [
+    pytest.param(outage, marks=pytest.mark.nightly if number % 3 else ()) for number, outage in enumerate(OUTAGES)
+]
 
-@pytest.mark.parametrize("outage", OUTAGES)
+
+@pytest.mark.parametrize("outage", MARKED_OUTAGES)
 def test_commits_resume_or_the_outage_is_reported(outage: str) -> None:
     plan = replace(Plan.draw(outage, [OUTAGE_SCENARIO]), outage=outage)
     assert Simulation(plan).run().failure == ""

@@ -30,6 +30,12 @@ def run() -> Iterator[Run]:
         yield lambda *arguments, simulator=run_one: pool.apply(simulator, arguments)
 
 
+@pytest.mark.parametrize("seed", [0, 1, RECOVERY_SEEDS[0]])
+def test_a_seed_passes(run: Run, seed: int) -> None:
+    assert run(seed).failure == ""
+
+
+@pytest.mark.nightly
 @pytest.mark.timeout(600)
 def test_copies_are_true_or_refuse(run: Run) -> None:
     outcomes = {seed: run(seed) for seed in (*range(SEED_COUNT), *RECOVERY_SEEDS)}

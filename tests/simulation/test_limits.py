@@ -28,6 +28,7 @@ def limits_in_turn() -> Any:
     )
 
 
+@pytest.mark.nightly
 @pytest.mark.timeout(600)
 def test_a_transaction_rejected_as_too_large_was_never_committed() -> None:
     """An earlier leader may have committed the transaction, and its response may have been lost."""

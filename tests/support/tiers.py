@@ -1,4 +1,4 @@
-"""A pytest plugin for the marks `integration`, `thorough` and `soak`.
+"""A pytest plugin for the marks `integration`, `nightly`, `thorough` and `soak`.
 
 Only a test with one of these marks may start a node or a process. Every test outside `tests/unit` and
 `tests/architecture` gets the mark `integration` automatically.
@@ -41,12 +41,14 @@ def pytest_itemcollected(item: pytest.Item) -> None:
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
-    """Deselect soak tests unless `-m` mentions them, and thorough tests unless `--thorough` is given."""
+    """Deselect soak tests unless `-m` mentions them, and nightly and thorough tests without their options."""
     left_out = set()
     if "soak" not in config.option.markexpr:
         left_out.add("soak")
     if not config.option.thorough:
         left_out.add("thorough")
+        if not config.option.nightly:
+            left_out.add("nightly")
     deselect(config, items, lambda item: any(mark.name in left_out for mark in item.iter_markers()))
 
 

@@ -19,7 +19,7 @@ from tests.support.manual import read_blocks
 from tests.support.polling import wait_for
 
 SAMPLE = (
-    "logged-blob/bit/both/read",
+    pytest.param("logged-blob/bit/both/read", marks=pytest.mark.nightly),
     "table/bit/follower/pack",
     pytest.param("table/zeros/leader/verify", marks=pytest.mark.thorough),
 )

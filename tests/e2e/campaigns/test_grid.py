@@ -20,6 +20,7 @@ from tests.campaigns.grid.runner import Runner
 from tests.support.released import ROOT
 
 
+@pytest.mark.nightly
 @pytest.mark.skipif(sys.platform != "linux" or not (ROOT / ".git").exists(), reason="needs Linux and a clone")
 def test_a_cell_runs_and_is_not_run_again(tmp_path):
     command = [sys.executable, "-m", "tests.campaigns.grid", "HEAD", "HEAD", "--directory", tmp_path]

@@ -71,6 +71,7 @@ def test_two_leaders_killed_under_two_writers(tmp_path: Path) -> None:
     assert page.read_text().count('id="fault-') == 6
 
 
+@pytest.mark.nightly
 @pytest.mark.timeout(290)
 def test_remaining_drills_run_once_on_one_cluster(disk_directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     terminal = Console(file=(screen := StringIO()), force_terminal=True, no_color=True, width=120)
@@ -99,6 +100,7 @@ def test_remaining_drills_run_once_on_one_cluster(disk_directory: Path, monkeypa
     assert len(outcomes["rolling-restart"].faults) == 2
 
 
+@pytest.mark.nightly
 @pytest.mark.timeout(290)
 @pytest.mark.parametrize(("name", "times"), [("site-loss", 1), ("site-change", 2)])
 def test_two_sites(name: str, times: int) -> None:

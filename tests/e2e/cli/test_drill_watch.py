@@ -170,6 +170,7 @@ def test_nothing_is_written_without_confirmation(shared_cluster, suffix, answer,
     assert shared_cluster.status(leader).last_tid == before
 
 
+@pytest.mark.nightly
 def test_the_manuals_switchover_and_return(start_cluster, disk_directory, tmp_path):
     north, south = (
         start_cluster(1, tls=True, backup=str(disk_directory / "backup")),

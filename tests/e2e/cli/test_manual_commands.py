@@ -134,6 +134,7 @@ def renew_certificates(machines: LocalMachines) -> None:
     assert installed == read_certificates("certs/node-{}") and set(installed).isdisjoint(old)
 
 
+@pytest.mark.nightly
 @pytest.mark.timeout(600)
 def test_a_site_in_a_named_database_survives_all_procedures(machines: LocalMachines) -> None:
     site = ZodbSite(machines)

@@ -16,6 +16,7 @@ def soak(*arguments: str, timeout: float = 280) -> subprocess.CompletedProcess[s
     return run_command("drill", "soak", *arguments, timeout=timeout)
 
 
+@pytest.mark.nightly
 @pytest.mark.timeout(290)
 def test_a_short_soak_samples_everything_and_loses_nothing(disk_directory: Path) -> None:
     picture = disk_directory / "soak.svg"

@@ -29,6 +29,7 @@ from tests.support.membership import (
 )
 
 
+@pytest.mark.nightly
 def test_one_to_five_and_back_under_load_and_kills(
     start_cluster: Callable[..., LocalCluster],
     start_writers: Callable[..., Any],

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 from pathlib import Path
 
+import pytest
 from raftstorage.client import ClientStorage
 from raftstorage.ops.local import LocalCluster
 from ZODB.utils import maxtid, p64, z64
@@ -20,6 +21,7 @@ RECORDS = 100_001
 MAX_GROWTH = 250 * MIB
 
 
+@pytest.mark.nightly
 def test_a_hundred_thousand_records_and_one_of_100_mb(disk_directory: Path) -> None:
     with (
         LocalCluster(3, disk_directory / "cluster") as cluster,

@@ -263,6 +263,7 @@ def read_point(response: Any) -> bytes | None:
 # ---- all together ----------------------------------------------------------------------------------------
 
 
+@pytest.mark.nightly
 def test_mixed_faults(seed: int, disk_directory: Path) -> None:
     """`run` raises if any check fails."""
     _skip_if(network.namespaces_skip_reason())
@@ -271,6 +272,7 @@ def test_mixed_faults(seed: int, disk_directory: Path) -> None:
     assert report.checked.linearizable > 0
 
 
+@pytest.mark.nightly
 def test_partition_campaign(seed: int) -> None:
     _skip_if(network.namespaces_skip_reason())
     command = [

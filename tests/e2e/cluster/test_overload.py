@@ -149,6 +149,7 @@ class NodeMonitor:
                         self.fullest[queue] = max(self.fullest.get(queue, (0.0, 0.0)), (size, bound))
 
 
+@pytest.mark.nightly
 def test_ten_times_the_sustainable_load(
     start_cluster: Callable[..., LocalCluster],
     open_storage: Callable[..., ClientStorage],

@@ -13,6 +13,7 @@ from tests.campaigns.hosts.network import find_skip_reason
 from tests.campaigns.hosts.scenarios import SCENARIOS
 
 
+@pytest.mark.nightly
 def test_writes_resume_after_partial_failures(tmp_path):
     if reason := find_skip_reason():
         pytest.skip(reason)

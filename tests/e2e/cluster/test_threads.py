@@ -17,8 +17,8 @@ def test_the_books_are_right_after_a_killed_leader_and_a_rollback(cluster, tmp_p
     "row",
     [
         Row("ZODB", 96, MB, False, "counter"),
-        Row("ZODB", 128, KB, False, "nothing", rounds=3),
-        Row("open", 24, 12 * MB, False, "nothing"),
+        pytest.param(Row("ZODB", 128, KB, False, "nothing", rounds=3), marks=pytest.mark.nightly),
+        pytest.param(Row("open", 24, 12 * MB, False, "nothing"), marks=pytest.mark.nightly),
         Row("open", 64, 2 * MB, True, "counter"),
         Row("ZODB", 8, 100 * KB, False, "object"),
     ],

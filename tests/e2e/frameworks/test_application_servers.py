@@ -16,6 +16,7 @@ from itertools import repeat
 from pathlib import Path
 from typing import Any
 
+import pytest
 import ZODB
 from raftstorage.client import ClientStorage
 from raftstorage.ops.local import LocalCluster, free_ports
@@ -135,6 +136,7 @@ def test_payments_continue_in_every_server_when_the_leader_is_killed(
     pay_on(cluster.addresses, SERVERS, lambda: cluster.kill(cluster.leader(30.0)), tmp_path, wait_for)
 
 
+@pytest.mark.nightly
 def test_payments_continue_in_a_shared_directory_when_the_daemon_is_killed(
     tmp_path: Path, wait_for: Callable[..., Any]
 ) -> None:

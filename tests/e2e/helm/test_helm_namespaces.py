@@ -64,6 +64,7 @@ def service(role: str) -> str:
     return f"{NAME}{role}.db.svc.cluster.local:7441"
 
 
+@pytest.mark.nightly
 @pytest.mark.timeout(600)
 def test_a_release_from_its_installation_to_its_second_start(helm: str, pods: Kubelet) -> None:
     values = ["readReplicas.count=1", "tls.issuer.name=ours"]

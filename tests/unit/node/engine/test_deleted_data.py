@@ -262,7 +262,11 @@ CALLS = (
     pack_again,
 )
 #: The number of deleted items, and the database that has them. A step over 5,000 items exceeds the budget.
-SIZES = [(5000, 2), (7500, 0), *(pytest.param(60_000, number, marks=pytest.mark.thorough) for number in (0, 2))]
+SIZES = [
+    (5000, 2),
+    pytest.param(7500, 0, marks=pytest.mark.nightly),
+    *(pytest.param(60_000, number, marks=pytest.mark.thorough) for number in (0, 2)),
+]
 
 
 @pytest.fixture

@@ -44,6 +44,7 @@ def site(tmp_path):
         yield site
 
 
+@pytest.mark.nightly
 def test_a_busy_day(tmp_path, key_file):
     with Site(tmp_path) as site:
         site.age(is_busy=True)
