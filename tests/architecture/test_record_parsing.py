@@ -17,6 +17,7 @@ EXCEPTIONS = {
     "class_prefix": "read-ahead sends the node a prefix of bytes, as a hint",
     "dump": "the bucket merge looks for sets in a pickle of its own; a false match only costs time",
     "mark_referenced_databases": "looks for database names; a match only makes it parse the references",
+    "may_have_strings": "looks for an empty string of Python 2; a match only makes the mirror parse the opcodes",
     "protect_offsets": "looks for the class of a zone; a match only makes it parse the opcodes",
 }
 
