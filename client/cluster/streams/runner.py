@@ -156,7 +156,7 @@ def abort_flow(flow: Flow, error: BaseException, unsent: StreamLost | None) -> B
         if unsent is not None:
             flow.send(unsent)
         flow.throw(error)
-    except StopIteration:  # a commit that was never sent may end at once, so that its caller votes instead
+    except StopIteration:  # a commit that was never sent may end here, so that its caller votes instead
         pass
     except BaseException as made:
         return made
