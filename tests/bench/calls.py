@@ -106,7 +106,7 @@ def measure(
 def measure_cluster(count: int) -> dict[str, Calls]:
     with (
         tempfile.TemporaryDirectory() as directory,
-        ProbedCluster("call_probe", 3, directory, options=TICKS) as cluster,
+        ProbedCluster("node_call_probe", 3, directory, options=TICKS) as cluster,
     ):
         leader = cluster.leader(60)
         commits, loads = (
