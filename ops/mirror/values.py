@@ -50,7 +50,7 @@ def convert_record(record: bytes) -> State:
             return _correct(text)
     rewrite = rewrite_strings(record)
     state = _correct(_decode(rewrite.record))
-    if not rewrite.binary_strings or rewrite.binary_strings.isdisjoint(_list_bytes(state)):
+    if rewrite.binary_strings.isdisjoint(_list_bytes(state)):
         return state
     return _add_problem(state, "a string of Python 2 is Base64, because it is not ASCII text")
 
